@@ -124,7 +124,7 @@ need_fuse() {
     as_root mknod -m 666 /dev/fuse c 10 229 || true
 }
 
-# The tests of common/postgres run servers of their own, as the user that the package makes. Where the package is new, it
+# The tests of common/sources/postgres run servers of their own, as the user that the package makes. Where the package is new, it
 # would make and start a server beside them: it is told not to.
 need_postgres() {
     local initdb=/usr/lib/postgresql/15/bin/initdb

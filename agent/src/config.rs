@@ -7,6 +7,7 @@ pub mod journald;
 pub mod postgres;
 
 use crate::{
+    config::journald::JournaldConfig,
     config::{
         actions::{ActionConfig, CheckConfig, StandbyConfig},
         commands::{CommandConfig, HooksConfig},
@@ -14,7 +15,6 @@ use crate::{
     },
     engine::Levels,
     error::{AgentError, Result},
-    sources::logs::JournaldConfig,
 };
 use holdfast_core::{Name, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_net::{address::with_port, settings, telemetry::TelemetryConfig};

@@ -13,21 +13,16 @@
 
 mod anomalies;
 pub mod api;
-mod blocking;
-pub mod catalog;
 pub mod cluster;
 pub mod config;
 pub mod data;
 pub mod duties;
 pub mod duty;
-pub mod error;
 pub mod fleet;
 pub mod health;
-pub mod index;
 pub mod jobs;
 pub mod metrics;
 pub mod policies;
-pub mod raft;
 pub mod recovery;
 pub mod retention;
 pub mod scheduling;
@@ -37,6 +32,11 @@ pub mod serve;
 pub mod startup;
 pub mod storage;
 pub mod stream_tail;
+#[cfg(test)]
+mod tests;
 pub mod wire;
 
 pub use error::{Error, Result};
+pub use holdfast_controller_catalog::{self as catalog, error, index, raft};
+
+use holdfast_controller_catalog::blocking;

@@ -8,8 +8,6 @@ mod journal_files;
 mod journald;
 mod scan;
 
-pub use crate::config::journald::JournaldConfig;
-
 use super::{
     Follower,
     interface::{Capture, SourceKind},

@@ -15,6 +15,7 @@ mod accounts;
 mod clock;
 mod console;
 mod error;
+mod generation;
 mod host_limits;
 mod id;
 mod id_set;
@@ -34,6 +35,7 @@ pub use accounts::Accounts;
 pub use clock::{Clock, ManualClock, SystemClock, UnixMillis, now, unix_millis};
 pub use console::{escape, escape_lines, message, report};
 pub use error::{ErrorKind, HasKind};
+pub use generation::Generation;
 pub use host_limits::{HostLimits, IoClass, nice_of_weight, weight_of_nice};
 pub use id::{
     ChunkId, ClusterId, IdError, JobId, PackId, RequestId, SessionId, SnapshotId, StoreId, VaultId,

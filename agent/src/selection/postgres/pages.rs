@@ -219,7 +219,8 @@ mod tests {
 
     /// The golden file of the crate that knows the format; its cluster has checksums.
     fn watch() -> PageWatch {
-        let mut bytes = include_bytes!("../../../../common/postgres/tests/golden/pg_control-15.bin").to_vec();
+        let mut bytes =
+            include_bytes!("../../../../common/sources/postgres/tests/golden/pg_control-15.bin").to_vec();
         bytes.resize(CONTROL_FILE_LEN, 0);
         let control = ControlFile::decode(&bytes).unwrap();
         assert!(control.data_checksums);

@@ -9,7 +9,6 @@ pub use process::Process;
 
 use crate::{
     RestoreError, RestoreOptions, Result,
-    error::command::CommandError,
     files::room_of,
     restorer::{Report, RestoreJob, Restorer},
     target_dir,

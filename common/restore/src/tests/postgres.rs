@@ -18,7 +18,7 @@ use std::{
 };
 
 /// What a server wrote, without the zeros behind it.
-const CONTROL: &[u8] = include_bytes!("../../../postgres/tests/golden/pg_control-15.bin");
+const CONTROL: &[u8] = include_bytes!("../../../sources/postgres/tests/golden/pg_control-15.bin");
 const SEGMENT: u64 = 4 << 20;
 
 /// A snapshot's trees by path.

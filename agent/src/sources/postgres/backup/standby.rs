@@ -141,7 +141,7 @@ mod tests {
     /// As a standby has it that has come to 0/4000000.
     fn control() -> ControlFile {
         let mut bytes =
-            include_bytes!("../../../../../common/postgres/tests/golden/pg_control-15.bin").to_vec();
+            include_bytes!("../../../../../common/sources/postgres/tests/golden/pg_control-15.bin").to_vec();
         // As servers write it; what follows the content is zeros.
         bytes.resize(holdfast_postgres::CONTROL_FILE_LEN, 0);
         let mut control = ControlFile::decode(&bytes).unwrap();

@@ -1,6 +1,6 @@
 //! A file system without enough free space for a restored cluster.
 
-use crate::{kinds::postgres::plan::space::lacks, shown};
+use crate::shown;
 use std::{os::unix::ffi::OsStrExt as _, path::PathBuf};
 
 /// A file system without enough room.

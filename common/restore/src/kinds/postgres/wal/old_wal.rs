@@ -523,7 +523,7 @@ mod tests {
 
     /// The head of segment 3, of a server of version 15 with segments of 4 MiB.
     const HEAD: &[u8] =
-        include_bytes!("../../../../../postgres/tests/golden/wal-15-000000010000000000000003.bin");
+        include_bytes!("../../../../../sources/postgres/tests/golden/wal-15-000000010000000000000003.bin");
 
     #[test]
     fn a_segment_of_the_old_timeline_under_a_new_name_is_not_that() {

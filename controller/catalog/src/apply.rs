@@ -1,0 +1,464 @@
+//! `apply`: what one entry does to the catalog. A pure function of the state and the entry.
+//!
+//! No clock, no randomness, no order of a hash map: every node that applies the same entries has
+//! the same records and the same catalog hash. A refused command changes nothing but the audit trail.
+
+mod access;
+pub(crate) mod clock;
+mod deleted_agents;
+mod groups;
+mod identity;
+mod jobs;
+mod journal;
+mod members;
+mod policies;
+mod recovery;
+mod requests;
+mod sessions;
+mod snapshots;
+mod sources;
+mod storage;
+
+pub(crate) use groups::inherits_policy;
+pub(crate) use members::roster::check_removal;
+pub(crate) use policies::{TOLD_MAX, of_job as policy_of_job};
+pub(crate) use storage::{gc::GC_BATCH, rotation::CONCURRENT_ROTATION};
+
+use crate::{
+    command::{Actor, Command, Proposal, Reply},
+    error::{Error, Refusal, Result},
+    kv::{Read, Txn},
+    level,
+    model::{GroupChange, ReplicaChange, RosterChange},
+    query::Queries,
+};
+use access::{admins, approvals, audit, tokens, users};
+use holdfast_core::{ErrorKind, UnixMillis};
+use jobs::history;
+use journal::{prune, reset, spool_records};
+use members::{roster, split};
+use recovery::drills;
+use snapshots::shortfalls;
+use storage::{damage, gc, reimport, replicas, rotation, takeover};
+
+/// What is said of a token that cannot be used, whatever the reason.
+pub const TOKEN_NOT_VALID: &str =
+    "the token is not valid (unknown, used, or expired); create another: holdfastctl token create";
+
+/// What a command sees and changes.
+struct Context<'t, 'b, R: Read> {
+    txn: &'t mut Txn<'b, R>,
+    index: u64,
+    now: UnixMillis,
+    proposal: &'t Proposal,
+}
+
+/// Why a command did not happen: the catalog says no, or reading failed.
+enum Stop {
+    Refused(Refusal),
+    Failed(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+type Outcome<T = Reply> = Result<T, Stop>;
+
+fn refuse<T>(kind: ErrorKind, text: impl Into<String>) -> Outcome<T> {
+    Err(Stop::Refused(Refusal::new(kind, text)))
+}
+
+/// Applies the entry of that index and returns the reply. Changes stay in `txn`.
+///
+/// # Errors
+/// Only when the state cannot be read; then nothing of the transaction may be written.
+pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> Result<Reply> {
+    if let Some(refusal) = roster::check_tenure(txn, proposal)? {
+        return Ok(Reply::Refused(refusal));
+    }
+    let before = txn.catalog_time()?;
+    let now = clock::advance(txn, proposal.time, proposal.elapsed)?;
+    clock::count(txn, proposal.elapsed)?;
+    tokens::remove_ended(txn, before, now)?;
+    if let Some(reply) = requests::remembered(txn, proposal)? {
+        return Ok(reply);
+    }
+    txn.begin_command();
+    let mut context = Context {
+        txn,
+        index,
+        now,
+        proposal,
+    };
+    let outcome = users::check_actor(&context).and_then(|()| {
+        approvals::guard(&mut context, |cx| {
+            let reply = run(cx)?;
+            roster::track_objects(cx)?;
+            Ok(reply)
+        })
+    });
+    let reply = match outcome {
+        Ok(reply) => {
+            txn.keep();
+            reply
+        }
+        Err(Stop::Refused(refusal)) => {
+            txn.roll_back();
+            Reply::Refused(refusal)
+        }
+        Err(Stop::Failed(error)) => return Err(error),
+    };
+    audit::record(txn, now, proposal, &reply)?;
+    requests::remember(txn, now, proposal, &reply)?;
+    Ok(reply)
+}
+
+fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
+    // The entry outlives the borrow of the context.
+    let proposal = cx.proposal;
+    if !matches!(proposal.command, Command::Init { .. }) && cx.txn.meta()?.is_none() {
+        return refuse(
+            ErrorKind::Unavailable,
+            "the cluster is not initialised yet; try again shortly",
+        );
+    }
+    if let Some(refusal) = level::check(&*cx.txn, proposal.command.field_level())? {
+        return Err(Stop::Refused(refusal));
+    }
+    match &proposal.command {
+        Command::Init { meta } => identity::init(cx, meta),
+        Command::AddAdminKey { key, renewed } => {
+            if let Some(renewed) = renewed {
+                admins::renew(cx, renewed)?;
+            }
+            identity::add_admin_key(cx, key)
+        }
+        Command::PutVault {
+            vault,
+            name,
+            key_object,
+        } => identity::put_vault(cx, *vault, name, key_object),
+        Command::CreateToken {
+            auth_hash,
+            role,
+            name,
+            vault,
+            wrapped_vault,
+            ttl_ms,
+            replace,
+        } => identity::create_token(
+            cx,
+            identity::NewToken {
+                auth_hash,
+                role: *role,
+                name,
+                vault: *vault,
+                wrapped_vault,
+                ttl_ms: *ttl_ms,
+                replace: *replace,
+            },
+        ),
+        Command::UseToken {
+            auth_hash,
+            name,
+            version,
+            controller,
+        } => identity::use_token(cx, auth_hash, name, version, controller.as_ref()),
+        Command::AgentHello {
+            agent,
+            incarnation,
+            version,
+            signing_key,
+            sealing_key,
+            keys_mac,
+            allow,
+        } => identity::hello(
+            cx,
+            identity::Hello {
+                agent,
+                incarnation: *incarnation,
+                version,
+                signing_key,
+                sealing_key,
+                keys_mac,
+                allow,
+            },
+        ),
+        Command::Access(change) => users::change(cx, change),
+        Command::Roster(change) => roster::change(cx, change),
+        Command::Recovery(change) => recovery::change(cx, change),
+        Command::Drill(change) => drills::change(cx, change),
+        Command::Split(change) => split::change(cx, change),
+        Command::Replica(change) => replicas::change(cx, change),
+        Command::Group(change) => groups::change(cx, change),
+        Command::Keys(change) => rotation::change(cx, change),
+        Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),
+        Command::PutSource {
+            source,
+            document,
+            files,
+            postgres,
+            limits,
+            policy,
+        } => {
+            let settings = sources::Settings {
+                files,
+                postgres,
+                spec: None,
+                limits,
+            };
+            sources::put(cx, source, document, settings, policy)
+        }
+        Command::PutSourceSpec {
+            source,
+            document,
+            spec,
+            limits,
+            policy,
+        } => {
+            let settings = sources::Settings {
+                files: &None,
+                postgres: &None,
+                spec: Some(spec),
+                limits,
+            };
+            sources::put(cx, source, document, settings, policy)
+        }
+        Command::PutPolicy {
+            name,
+            document,
+            time_zone,
+        } => policies::put(cx, name, document, time_zone),
+        Command::DeletePolicy { name } => policies::delete(cx, name),
+        Command::RunPlanned {
+            job,
+            source,
+            agent,
+            planned,
+        } => policies::run(cx, *job, source, agent, *planned),
+        Command::DeleteByPolicy {
+            source,
+            snapshots,
+            history,
+            undo_ms,
+        } => snapshots::delete_by_policy(cx, source, snapshots, history, *undo_ms),
+        Command::PruneJournal {
+            source,
+            generation,
+            files,
+            history,
+        } => prune::files(cx, source, *generation, files, history),
+        Command::ForgetPages { fence, pages } => prune::pages(cx, *fence, pages),
+        Command::RootsRemoved { roots } => prune::roots_removed(cx, roots),
+        Command::HoldSnapshot {
+            snapshot,
+            reason,
+            until,
+        } => snapshots::hold(cx, *snapshot, reason, *until),
+        Command::AcceptChange { source } => policies::accept(cx, source),
+        Command::PauseRetention => {
+            users::revoke_all(cx)?;
+            policies::pause_retention(cx)
+        }
+        Command::ResumeRetention => policies::resume_retention(cx),
+        Command::NoteScrub { scrub } => policies::note_scrub(cx, scrub),
+        Command::NoteRootDamage { damaged, intact } => damage::note_roots(cx, damaged, intact),
+        Command::TestPlanned {
+            agent,
+            job,
+            source,
+            snapshot,
+            planned,
+            recovery,
+        } => policies::test(
+            cx,
+            *job,
+            source,
+            agent.as_ref(),
+            *snapshot,
+            *planned,
+            recovery.clone(),
+        ),
+        Command::NoteTold { told } => policies::note_told(cx, told),
+        Command::Tick { free } => {
+            history::prune(cx)?;
+            policies::tick(cx, *free)
+        }
+        Command::PutAddress { address, remove } => identity::put_address(cx, address, *remove),
+        Command::DeleteAgent {
+            agent,
+            keep_until,
+            is_chosen,
+        } => deleted_agents::delete(cx, agent, *keep_until, *is_chosen),
+        Command::DeleteSource { source } => sources::delete(cx, source),
+        Command::CreateJob {
+            job,
+            work,
+            source,
+            agent,
+        } => jobs::create(cx, *job, work, source, agent),
+        Command::MoveJob { job, attempt, agent } => jobs::move_to(cx, *job, *attempt, agent),
+        Command::FixDeadline { source, deadline } => shortfalls::fix_deadline(cx, source, *deadline),
+        Command::OfferJob { job, attempt } => jobs::offer(cx, *job, *attempt),
+        Command::StartJob { job, attempt } => jobs::start(cx, *job, *attempt),
+        Command::FinishJob {
+            job,
+            attempt,
+            outcome,
+        } => jobs::finish(cx, *job, *attempt, outcome),
+        Command::LoseJob { job, attempt, reason } => jobs::lose(cx, *job, *attempt, reason),
+        Command::CancelJob { job } => jobs::cancel(cx, *job),
+        Command::OpenSession {
+            session,
+            snapshot,
+            source,
+            agent,
+            incarnation,
+            job,
+            attempt,
+            system_id,
+        } => sessions::open(
+            cx,
+            sessions::Opening {
+                session: *session,
+                snapshot: *snapshot,
+                source,
+                agent,
+                incarnation: *incarnation,
+                job: *job,
+                attempt: *attempt,
+                system_id: *system_id,
+            },
+        ),
+        Command::CloseSession {
+            session,
+            fence,
+            reason,
+        } => sessions::close(cx, *session, *fence, reason),
+        Command::ExpireSession { session, fence } => sessions::expire(cx, *session, *fence),
+        Command::RegisterPacks {
+            packs,
+            damaged,
+            whole,
+        } => {
+            damage::note(cx, damaged, whole)?;
+            sessions::register(cx, packs)
+        }
+        Command::CommitSnapshot {
+            session,
+            fence,
+            as_of_index,
+            snapshot,
+        } => snapshots::commit(cx, *session, *fence, *as_of_index, snapshot),
+        Command::OpenJournal {
+            session,
+            source,
+            agent,
+            incarnation,
+            system_id,
+        } => journal::open(
+            cx,
+            journal::Opening {
+                session: *session,
+                source,
+                agent,
+                incarnation: *incarnation,
+                system_id: *system_id,
+            },
+        ),
+        Command::AppendJournal {
+            session,
+            fence,
+            as_of_index,
+            page,
+        } => journal::append(cx, *session, *fence, *as_of_index, page),
+        Command::MarkTail {
+            source,
+            agent,
+            incarnation,
+            system_id,
+            mark,
+            is_open,
+        } => {
+            let mark = spool_records::Mark {
+                agent,
+                incarnation: *incarnation,
+                mark: *mark,
+            };
+            if *is_open {
+                spool_records::open(cx, source, *system_id, mark)
+            } else {
+                spool_records::close(cx, source, mark)
+            }
+        }
+        Command::ResetJournal { source } => reset::reset(cx, source),
+        Command::GiveUpTails { source, agent, marks } => spool_records::give_up(cx, source, agent, marks),
+        Command::TakeOverSource {
+            agent,
+            is_retired,
+            source,
+            policy,
+            findings,
+        } => takeover::source(cx, (agent, *is_retired), source, policy.as_ref(), findings),
+        Command::TakeOverPage {
+            source,
+            vault,
+            at,
+            page,
+        } => takeover::page(cx, source, *vault, *at, page),
+        Command::TakeBackPacks { packs } => reimport::packs(cx, packs),
+        Command::TakeBackSnapshot {
+            as_of_index,
+            snapshot,
+        } => reimport::snapshot(cx, *as_of_index, snapshot),
+        Command::DeleteSnapshot { snapshot, undo_ms } => snapshots::delete(cx, *snapshot, *undo_ms),
+        Command::UndeleteSnapshot { snapshot } => snapshots::undelete(cx, *snapshot),
+        Command::GcBegin => gc::begin(cx),
+        Command::GcBeginBeside => gc::begin_beside(cx),
+        Command::GcCondemn { fence, packs } => gc::condemn(cx, *fence, packs),
+        Command::GcSpare { fence, packs } => gc::spare(cx, *fence, packs),
+        Command::ForgetSnapshots {
+            fence,
+            snapshots,
+            ignore_undo,
+        } => gc::forget(cx, *fence, snapshots, *ignore_undo),
+        Command::GcRegister { fence, packs } => gc::register(cx, *fence, packs),
+        Command::GcDelete { fence, packs } => gc::delete(cx, *fence, packs),
+        Command::GcEnd { fence } => gc::end(cx, *fence),
+    }
+}
+
+/// Whether this is written into the audit trail: what operators do or try, hosts that join, and what policies delete. Not the tries
+/// of strangers with tokens that are not valid: they could fill the trail.
+fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
+    match (&proposal.actor, &proposal.command) {
+        (Actor::Admin(_) | Actor::User { .. }, _) | (_, Command::Init { .. } | Command::PauseRetention) => {
+            true
+        }
+        (_, Command::Roster(RosterChange::Activate { .. } | RosterChange::Fail { .. })) => true,
+        (
+            _,
+            Command::Replica(
+                ReplicaChange::Degrade { .. }
+                | ReplicaChange::CaughtUp { .. }
+                | ReplicaChange::Contested { .. },
+            ),
+        ) => true,
+        (_, Command::Recovery(change)) => recovery::is_audited(change, reply),
+        (_, Command::Drill(change)) => drills::is_audited(change, reply),
+        (
+            _,
+            Command::Group(GroupChange::Expire { .. })
+            | Command::UseToken { .. }
+            | Command::DeleteByPolicy { .. }
+            | Command::PruneJournal { .. },
+        ) => !matches!(reply, Reply::Refused(_)),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,30 @@
+//! Administrators: which of their certificates still count.
+
+use super::approvals;
+use crate::{
+    Actor,
+    apply::{Context, Outcome, refuse},
+    keys,
+    kv::Read,
+    model::Admin,
+    query::Queries,
+};
+use holdfast_core::ErrorKind;
+
+/// Certificates of an admin that are older than this one count no more.
+pub(super) fn renew<R: Read>(cx: &mut Context<'_, '_, R>, admin: &Admin) -> Outcome<()> {
+    if let Some(known) = cx.txn.admin(&admin.name)?
+        && known.incarnation > admin.incarnation
+    {
+        return refuse(
+            ErrorKind::Denied,
+            format!("admin {} already has a newer certificate", admin.name),
+        );
+    }
+    let renewed = Admin {
+        renewed_at: cx.now,
+        ..admin.clone()
+    };
+    cx.txn.put(keys::admin(&admin.name), &renewed)?;
+    approvals::withdraw(cx, &Actor::Admin(renewed.name))
+}

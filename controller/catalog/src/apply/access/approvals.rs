@@ -1,0 +1,210 @@
+//! Two-person approval. An approval is consumed by the same entry that performs the operation, so it is used at most
+//! once, whatever happens to the leader.
+
+use super::sensitive;
+use crate::{
+    access::{AccessQueries as _, Approval, Operation},
+    apply::{Context, Outcome, refuse},
+    command::{Actor, Reply},
+    error::Refusal,
+    keys,
+    kv::Read,
+    model::Admin,
+    query::Queries as _,
+};
+use holdfast_core::ErrorKind;
+
+/// How long a request waits for a decision, and how long an approval can then be used.
+const LIFETIME_MS: u64 = 24 * 3600 * 1000;
+/// Most open requests of one requester.
+const OPEN_MAX: usize = 100;
+/// Longest description of an operation, in bytes.
+const DETAILS_MAX: usize = 64 * 1024;
+
+/// Runs a command, and undoes it if it lacks a required approval. Running it first means that nobody is asked to approve
+/// a command that would be refused anyway.
+pub(super) fn guard<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    run: impl FnOnce(&mut Context<'_, '_, R>) -> Outcome,
+) -> Outcome {
+    let proposal = cx.proposal;
+    if !proposal.actor.is_client() || !cx.txn.requires_approval()? {
+        return run(cx);
+    }
+    let Some(operation) = sensitive::operation(&*cx.txn, &proposal.command)? else {
+        return run(cx);
+    };
+    let now = cx.now;
+    let mut open = cx.txn.approvals()?;
+    open.retain(|approval| approval.requested_by == proposal.actor && now < approval.expires_at);
+    let known = open
+        .iter()
+        .filter(|approval| sensitive::covers(&approval.operation, &operation))
+        .max_by_key(|approval| approval.approved_by.is_some());
+    let reply = run(cx)?;
+    if let Some(approval) = known.filter(|approval| approval.approved_by.is_some()) {
+        cx.txn.delete(keys::approval(approval.id));
+        return Ok(reply);
+    }
+    cx.txn.roll_back();
+    cx.txn.begin_command();
+    let what = format!("{} {}", operation.action, operation.object);
+    let similar = open
+        .iter()
+        .rfind(|approval| approval.approved_by.is_some() && approval.operation.action == operation.action);
+    let note = similar.map_or_else(String::new, |approval| {
+        format!(
+            ". Request {} is approved, but its object or details differ ({})",
+            approval.id,
+            approval.summary()
+        )
+    });
+    let id = match known {
+        Some(pending) => pending.id,
+        None => request(cx, operation, open.len())?,
+    };
+    // Returned as a reply, because an error would also discard the request.
+    Ok(Reply::Refused(Refusal::new(
+        ErrorKind::ApprovalNeeded,
+        format!(
+            "approval {id} is required for {}; ask another administrator to run `holdfastctl approve {id}`, then \
+             repeat this command{note}",
+            what.trim_end()
+        ),
+    )))
+}
+
+fn request<R: Read>(cx: &mut Context<'_, '_, R>, operation: Operation, open: usize) -> Outcome<u64> {
+    if open >= OPEN_MAX {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("you already have {OPEN_MAX} open requests for approval; see `holdfastctl approve`"),
+        );
+    }
+    if operation.details.len() > DETAILS_MAX {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("a request for approval must not exceed {DETAILS_MAX} bytes; split the operation"),
+        );
+    }
+    let now = cx.now;
+    remove_where(cx, |approval| approval.expires_at <= now)?;
+    let approval = Approval {
+        id: cx.index,
+        operation,
+        requested_by: cx.proposal.actor.clone(),
+        requested_at: now,
+        approved_by: None,
+        expires_at: now.saturating_add(LIFETIME_MS),
+    };
+    cx.txn.put(keys::approval(approval.id), &approval)?;
+    Ok(approval.id)
+}
+
+pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: bool) -> Outcome {
+    let (actor, now) = (&cx.proposal.actor, cx.now);
+    let Some(mut approval) = cx.txn.approval(id)?.filter(|approval| now < approval.expires_at) else {
+        return refuse(
+            ErrorKind::NotFound,
+            format!("there is no open request {id}; it may have been used or rejected, or it has expired"),
+        );
+    };
+    if !approve {
+        cx.txn.delete(keys::approval(id));
+        return Ok(Reply::Done);
+    }
+    if !cx.txn.can_approve(actor, &approval)? {
+        let requester = &approval.requested_by;
+        let person = cx.txn.person(actor)?;
+        let why = if actor == requester {
+            "you cannot approve your own request".to_owned()
+        } else if person == cx.txn.person(requester)? {
+            format!(
+                "{actor} and the requester {requester} both count as {person}, because a user created while \
+                 approvals are enabled counts as its creator"
+            )
+        } else {
+            format!("{actor} is not an administrator of all vaults")
+        };
+        return refuse(
+            ErrorKind::Denied,
+            format!("{why}; ask another administrator to approve request {id}"),
+        );
+    }
+    if approval.approved_by.is_none() {
+        approval.approved_by = Some(actor.clone());
+        approval.expires_at = now.saturating_add(LIFETIME_MS);
+        cx.txn.put(keys::approval(id), &approval)?;
+    }
+    Ok(Reply::Done)
+}
+
+pub(super) fn set_rule<R: Read>(cx: &mut Context<'_, '_, R>, required: bool) -> Outcome {
+    let changed = cx.txn.requires_approval()? != required;
+    if changed && required {
+        record_admins(cx)?;
+        check_second_person(cx)?;
+        cx.txn.put(vec![keys::APPROVAL_RULE], &cx.now)?;
+    } else if changed {
+        cx.txn.delete(vec![keys::APPROVAL_RULE]);
+        remove_where(cx, |_| true)?;
+        for mut user in cx.txn.users()? {
+            if user.counts_as.take().is_some() {
+                cx.txn.put(keys::user(&user.spec.name), &user)?;
+            }
+        }
+    }
+    Ok(Reply::Put {
+        created: false,
+        changed,
+    })
+}
+
+/// The first administrator has no record until the first renewal, but must be counted as an approver.
+fn record_admins<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+    let creators = cx.txn.users()?.into_iter().map(|user| user.created_by);
+    for actor in creators.chain([cx.proposal.actor.clone()]) {
+        if let Actor::Admin(name) = actor
+            && cx.txn.admin(&name)?.is_none()
+        {
+            cx.txn.put(keys::admin(&name), &Admin::first(name.clone()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Refuses to enable approvals if nobody could approve the caller's requests.
+fn check_second_person<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
+    if cx
+        .txn
+        .approvers(cx.now)?
+        .iter()
+        .any(|person| *person != cx.proposal.actor)
+    {
+        return Ok(());
+    }
+    refuse(
+        ErrorKind::Conflict,
+        "approvals need two administrators with access to all vaults; first run: holdfastctl user create NAME \
+         --role admin --out DIR",
+    )
+}
+
+/// Removes the requests and approvals of an actor whose certificate was revoked or replaced.
+pub(super) fn withdraw<R: Read>(cx: &mut Context<'_, '_, R>, actor: &Actor) -> Outcome<()> {
+    remove_where(cx, |approval| {
+        approval.requested_by == *actor || approval.approved_by.as_ref() == Some(actor)
+    })
+}
+
+pub(super) fn remove_where<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    matches: impl Fn(&Approval) -> bool,
+) -> Outcome<()> {
+    for approval in cx.txn.approvals()? {
+        if matches(&approval) {
+            cx.txn.delete(keys::approval(approval.id));
+        }
+    }
+    Ok(())
+}

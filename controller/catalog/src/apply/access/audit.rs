@@ -1,0 +1,239 @@
+//! The audit trail: every operator action, refused ones too, chained by hashes.
+
+use crate::{
+    apply::is_audited,
+    command::{Command, Proposal, Reply},
+    error::Result,
+    keys,
+    kv::{Read, Txn},
+    model::{Audit, TokenRole},
+    query::Queries as _,
+};
+use holdfast_core::UnixMillis;
+pub(super) use holdfast_net::audit::chain;
+use holdfast_net::audit::{OK, REFUSED};
+use serde::{Deserialize, Serialize};
+
+/// The end of the chain.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Head {
+    sequence: u64,
+    hash: [u8; 32],
+}
+
+/// Writes the record of this entry, if it is one that is audited.
+pub(super) fn record<R: Read>(
+    txn: &mut Txn<'_, R>,
+    now: UnixMillis,
+    proposal: &Proposal,
+    reply: &Reply,
+) -> Result<()> {
+    if !is_audited(proposal, reply) {
+        return Ok(());
+    }
+    let head: Head = txn.record(&[keys::AUDIT_HEAD])?.unwrap_or_default();
+    let (action, object) = describe(&proposal.command);
+    let outcome = match reply {
+        // Members may run versions that word a refusal differently, and must still store identical records.
+        Reply::Refused(refusal) if txn.roster()?.is_some() => format!("{}{REFUSED}", refusal.kind.as_str()),
+        Reply::Refused(refusal) => format!("{}: {}", refusal.kind.as_str(), refusal.text),
+        _ => OK.to_owned(),
+    };
+    let mut audit = Audit {
+        sequence: head.sequence + 1,
+        at: now,
+        actor: proposal.actor.to_string(),
+        action: action.to_owned(),
+        object,
+        outcome,
+        hash: [0; 32],
+    };
+    audit.hash = chain(&head.hash, &audit);
+    txn.put(
+        vec![keys::AUDIT_HEAD],
+        &Head {
+            sequence: audit.sequence,
+            hash: audit.hash,
+        },
+    )?;
+    txn.put(keys::audit(audit.sequence), &audit)
+}
+
+/// What a command does, and to what, as audit records say it. Never a secret.
+fn describe(command: &Command) -> (&'static str, String) {
+    match command {
+        Command::Init { meta } => ("cluster.init", meta.name.clone()),
+        Command::AddAdminKey {
+            renewed: Some(admin), ..
+        } => (
+            "admin.renew",
+            format!("{} (certificate {})", admin.name, admin.incarnation),
+        ),
+        Command::AddAdminKey { key, renewed: None } => ("admin.add-key", hex::encode(&key.0)),
+        Command::PutVault { vault, name, .. } => ("vault.put", format!("{name} ({vault})")),
+        Command::CreateToken {
+            role, name, replace, ..
+        } => {
+            let role = match role {
+                TokenRole::Agent => "agent",
+                TokenRole::Controller => "controller",
+            };
+            (
+                "token.create",
+                format!("{role}/{name}{}", if *replace { " (replaces)" } else { "" }),
+            )
+        }
+        Command::UseToken { name, .. } => ("token.use", name.to_string()),
+        Command::AgentHello { agent, .. } => ("agent.hello", agent.to_string()),
+        Command::PutAddress { address, remove } => (
+            if *remove { "address.remove" } else { "address.add" },
+            address.clone(),
+        ),
+        Command::DeleteAgent { agent, .. } => ("agent.delete", agent.to_string()),
+        Command::PutSource { source, .. } | Command::PutSourceSpec { source, .. } => {
+            ("source.put", source.to_string())
+        }
+        Command::PutPolicy { name, .. } => ("policy.put", name.to_string()),
+        Command::DeletePolicy { name } => ("policy.delete", name.to_string()),
+        Command::RunPlanned { source, job, .. } => ("backup.run", format!("{source} ({job})")),
+        Command::DeleteByPolicy {
+            source, snapshots, ..
+        } => (
+            "retention.apply",
+            format!("{source}: {} snapshots: {}", snapshots.len(), list(snapshots)),
+        ),
+        Command::PruneJournal { source, files, .. } => (
+            "journal.prune",
+            format!(
+                "{source}: {} files, {} to {}",
+                files.len(),
+                files.first().map_or("", String::as_str),
+                files.last().map_or("", String::as_str)
+            ),
+        ),
+        Command::ForgetPages { pages, .. } => ("journal.forget", format!("{} pages", pages.len())),
+        Command::RootsRemoved { roots } => ("root.removed", roots.len().to_string()),
+        Command::HoldSnapshot { snapshot, reason, .. } => (
+            if reason.is_empty() {
+                "snapshot.release"
+            } else {
+                "snapshot.hold"
+            },
+            snapshot.to_string(),
+        ),
+        Command::AcceptChange { source } => ("source.accept", source.to_string()),
+        Command::PauseRetention => (
+            "retention.pause",
+            "rollback detected; all users revoked".to_owned(),
+        ),
+        Command::ResumeRetention => ("retention.resume", String::new()),
+        Command::NoteScrub { scrub } => ("store.scrub", format!("{} packs", scrub.done)),
+        Command::NoteRootDamage { damaged, .. } => ("store.damage", format!("{} roots", damaged.len())),
+        Command::TestPlanned { source, snapshot, .. } => ("test-restore.run", format!("{source}@{snapshot}")),
+        Command::NoteTold { told } => ("people.tell", told.len().to_string()),
+        Command::Tick { .. } => ("clock.tick", String::new()),
+        Command::DeleteSource { source } => ("source.delete", source.to_string()),
+        Command::CreateJob {
+            job,
+            source,
+            agent,
+            work,
+        } => match work {
+            crate::model::JobWork::Backup => ("backup.run", format!("{source} ({job})")),
+            crate::model::JobWork::Action(spec) => {
+                ("action.run", format!("{} on {agent} ({job})", spec.action))
+            }
+            crate::model::JobWork::Check => ("check.run", format!("{source} ({job})")),
+            crate::model::JobWork::TestRestore(spec) => (
+                "test-restore.run",
+                format!("{source}@{} by {agent} ({job})", spec.snapshot),
+            ),
+            crate::model::JobWork::DrillRestore(_) | crate::model::JobWork::DrillCleanup(_) => {
+                ("drill.job", format!("{agent} ({job})"))
+            }
+            crate::model::JobWork::Restore(spec) => (
+                if spec.options.as_ref().is_some_and(|asked| asked.dry_run) {
+                    "restore.plan"
+                } else {
+                    "restore.run"
+                },
+                format!("{source}@{} to {agent}:{} ({job})", spec.snapshot, spec.target),
+            ),
+            crate::model::JobWork::RestoreSource(spec) => (
+                if spec.dry_run {
+                    "restore.plan"
+                } else {
+                    "restore.run"
+                },
+                format!("{source}@{} to {agent}:{} ({job})", spec.snapshot, spec.target),
+            ),
+            crate::model::JobWork::RestoreCluster(spec) => (
+                "restore.run",
+                format!(
+                    "{source}@{} to {agent}:{}{} ({job})",
+                    spec.snapshot,
+                    spec.target,
+                    if spec.start { ", started there" } else { "" }
+                ),
+            ),
+        },
+        Command::MoveJob { job, .. } => ("job.move", job.to_string()),
+        Command::FixDeadline { source, .. } => ("source.deadline", source.to_string()),
+        Command::OfferJob { job, .. } => ("job.offer", job.to_string()),
+        Command::StartJob { job, .. } => ("job.start", job.to_string()),
+        Command::FinishJob { job, .. } => ("job.finish", job.to_string()),
+        Command::LoseJob { job, .. } => ("job.lose", job.to_string()),
+        Command::CancelJob { job } => ("job.cancel", job.to_string()),
+        Command::OpenSession { session, .. } => ("session.open", session.to_string()),
+        Command::CloseSession { session, .. } => ("session.close", session.to_string()),
+        Command::ExpireSession { session, .. } => ("session.expire", session.to_string()),
+        Command::RegisterPacks { packs, .. } => ("pack.register", packs.len().to_string()),
+        Command::TakeOverSource { source, .. } => ("source.take-over", source.source.to_string()),
+        Command::TakeOverPage { page, .. } => ("journal.take-over", page.id.to_string()),
+        Command::TakeBackPacks { packs } => ("pack.take-back", packs.len().to_string()),
+        Command::TakeBackSnapshot { snapshot, .. } => (
+            "snapshot.take-back",
+            format!("{} ({})", snapshot.source, snapshot.id),
+        ),
+        Command::CommitSnapshot { session, .. } => ("snapshot.commit", session.to_string()),
+        Command::OpenJournal { source, .. } => ("journal.open", source.to_string()),
+        Command::AppendJournal { page, .. } => ("journal.append", page.id.to_string()),
+        Command::MarkTail { source, .. } => ("journal.mark-tail", source.to_string()),
+        Command::ResetJournal { source } => ("journal.reset", source.to_string()),
+        Command::GiveUpTails { source, agent, .. } => {
+            ("journal.give-up-tail", format!("{source} at {agent}"))
+        }
+        Command::DeleteSnapshot { snapshot, .. } => ("snapshot.delete", snapshot.to_string()),
+        Command::UndeleteSnapshot { snapshot } => ("snapshot.undelete", snapshot.to_string()),
+        Command::GcBegin | Command::GcBeginBeside => ("gc.begin", String::new()),
+        Command::GcCondemn { packs, .. } => ("gc.condemn", format!("{} packs", packs.len())),
+        Command::GcSpare { packs, .. } => ("gc.spare", format!("{} packs", packs.len())),
+        Command::ForgetSnapshots { snapshots, .. } => ("snapshot.forget", list(snapshots)),
+        Command::GcRegister { packs, .. } => ("gc.register", packs.len().to_string()),
+        Command::GcDelete { packs, .. } => ("gc.delete", format!("{} packs", packs.len())),
+        Command::GcEnd { .. } => ("gc.end", String::new()),
+        Command::Access(change) => super::users::describe(change),
+        Command::Roster(change) => crate::apply::members::roster::describe(change),
+        Command::Recovery(change) => crate::apply::recovery::describe(change),
+        Command::Drill(change) => change.describe(),
+        Command::Split(change) => crate::apply::members::split::describe(change),
+        Command::Replica(change) => crate::apply::storage::replicas::describe(change),
+        Command::Group(change) => crate::apply::groups::describe(change),
+        Command::Keys(change) => crate::apply::storage::rotation::describe(change),
+        Command::AddStore { store, site, .. } => ("store.add", format!("{site} ({store})")),
+    }
+}
+
+fn list(snapshots: &[holdfast_core::SnapshotId]) -> String {
+    const SHOWN: usize = 16;
+    let mut text = snapshots
+        .iter()
+        .take(SHOWN)
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(" ");
+    if snapshots.len() > SHOWN {
+        text.push_str(&format!(" and {} more", snapshots.len() - SHOWN));
+    }
+    text
+}

@@ -1,0 +1,382 @@
+//! Decides which commands need two-person approval, and describes them for the approver.
+
+use crate::{
+    access::{AccessChange, Operation, UserSpec},
+    apply::{groups::inherits_policy, sources::Settings},
+    command::Command,
+    error::{Error, Result},
+    model::{GroupChange, GroupSpec, JobWork, PolicyChange, ReplicaChange, Snapshot},
+    query::{Queries, groups::GroupQueries as _},
+    split::SplitChange,
+};
+use holdfast_core::{Name, SourceRef, UnixMillis};
+use holdfast_policy::{Policy, STANDARD, keeps_schedule, retains_as_much};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+const DELETE_SNAPSHOT: &str = "snapshot.delete";
+const ONLY_SNAPSHOT: &str = "this is the only snapshot of its source";
+const NEWEST_SNAPSHOT: &str = "this is the newest snapshot of its source";
+
+/// Whether a request for `shown` also covers `wanted`. A warning that no longer applies, for example after a new
+/// backup, does not invalidate the approval of a deletion.
+pub(super) fn covers(shown: &Operation, wanted: &Operation) -> bool {
+    let risk = |operation: &Operation| {
+        [NEWEST_SNAPSHOT, ONLY_SNAPSHOT]
+            .iter()
+            .position(|warning| operation.details.contains(warning))
+    };
+    shown.action == wanted.action
+        && shown.object == wanted.object
+        && (shown.details == wanted.details
+            || (shown.action == DELETE_SNAPSHOT && risk(shown) > risk(wanted)))
+}
+
+/// The operation to approve, or `None` if the command needs no approval. Reads the state before the command.
+///
+/// The match is exhaustive, so that each new command gets a decision.
+pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option<Operation>> {
+    Ok(match command {
+        Command::DeleteSnapshot { snapshot, .. } => match view.snapshot(*snapshot)? {
+            Some(found) => {
+                let mut details = json!({});
+                let source = view.source(&found.source)?;
+                if let Some(source) = source.filter(|source| source.latest == Some(found.id)) {
+                    let is_only = source.snapshots == 1;
+                    details["warning"] = json!(if is_only { ONLY_SNAPSHOT } else { NEWEST_SNAPSHOT });
+                }
+                on_snapshot(DELETE_SNAPSHOT, &found, details)
+            }
+            None => None,
+        },
+        Command::HoldSnapshot {
+            snapshot,
+            reason,
+            until,
+        } => view.snapshot(*snapshot)?.and_then(|found| {
+            let is_shorter = *until != 0 && (found.hold_until == 0 || *until < found.hold_until);
+            if found.hold.is_empty() || !(reason.is_empty() || is_shorter) {
+                return None;
+            }
+            let before = json!({"reason": found.hold, "until": time(found.hold_until)});
+            let after = (!reason.is_empty()).then(|| json!({"reason": reason, "until": time(*until)}));
+            on_snapshot("snapshot.release", &found, json!({"hold": {"before": before, "after": after}}))
+        }),
+        Command::DeleteSource { source } => needs("source.delete", source, json!({})),
+        Command::DeleteAgent {
+            agent,
+            keep_until,
+            is_chosen,
+        } => {
+            let kept = match (*is_chosen, time(*keep_until)) {
+                (false, _) => "default".to_owned(),
+                (true, until) => until.unwrap_or_else(|| "forever".to_owned()),
+            };
+            needs("agent.delete", agent, json!({"keep_until": kept}))
+        }
+        Command::CreateToken {
+            name, replace: true, ..
+        } => needs("agent.replace", name, json!({})),
+        Command::Recovery(change) => crate::apply::recovery::sensitive(view, change)?,
+        Command::ResetJournal { source } => needs("journal.reset", source, json!({})),
+        Command::GiveUpTails { source, agent, .. } => {
+            needs("journal.give-up-tail", source, json!({"agent": agent}))
+        }
+        Command::AcceptChange { source } => needs("source.accept", source, json!({})),
+        Command::Split(SplitChange::Lost { name }) => needs("member.declare-lost", name, json!({})),
+        Command::ResumeRetention => needs("retention.resume", "", json!({})),
+        Command::PutPolicy {
+            name,
+            document,
+            time_zone,
+        } => match stored_policy(view, name)? {
+            Some(before) => weaker("policy.put", name, Some(&before), &Plan::of(document, time_zone)),
+            None => None,
+        },
+        // Any other policy can be deleted only while no source uses it.
+        Command::DeletePolicy { name } if name.as_str() == STANDARD => weaker(
+            "policy.delete",
+            name,
+            stored_policy(view, name)?.as_ref(),
+            &Plan::built_in(name),
+        ),
+        Command::PutSource { source, document, files, postgres, limits, policy } => {
+            let settings = Settings { files, postgres, spec: None, limits };
+            changed_source(view, source, document, &settings, policy)?
+        }
+        Command::PutSourceSpec { source, document, spec, limits, policy } => {
+            let settings = Settings { files: &None, postgres: &None, spec: Some(spec), limits };
+            changed_source(view, source, document, &settings, policy)?
+        }
+        Command::Group(GroupChange::Put(spec)) => changed_group(view, spec)?,
+        Command::Group(GroupChange::Delete { name }) => needs("group.delete", name, json!({})),
+        Command::Replica(ReplicaChange::Delete { name }) => needs("store.delete", name, json!({})),
+        Command::Replica(ReplicaChange::Put { name, document, .. }) => {
+            let before = view.replicas()?.into_iter().find(|store| store.name == *name);
+            before.filter(|before| before.document != *document).and_then(|before| {
+                let details = json!({"before": parsed(&before.document), "after": parsed(document)});
+                needs("store.put", name, details)
+            })
+        }
+        Command::CreateJob {
+            work, source, agent, ..
+        } => restore(work, source, agent)?,
+        Command::Access(AccessChange::CreateUser { spec, .. }) => new_user(view, spec)?,
+        Command::Access(AccessChange::SetRule { required: false }) => needs("approval.disable", "", json!({})),
+        Command::Access(AccessChange::Authorize(operation)) => Some(operation.clone()),
+
+        // These destroy nothing. Revocation must not wait for a second person.
+        Command::Access(_)
+        | Command::Drill(_)
+        | Command::AddAdminKey { .. }
+        | Command::CancelJob { .. }
+        | Command::CreateToken { .. }
+        | Command::DeletePolicy { .. }
+        | Command::Group(_)
+        | Command::Keys(_)
+        | Command::MoveJob { .. }
+        | Command::PutAddress { .. }
+        | Command::PutVault { .. }
+        | Command::Split(_)
+        | Command::TakeBackPacks { .. }
+        | Command::TakeBackSnapshot { .. }
+        | Command::TakeOverPage { .. }
+        | Command::TakeOverSource { .. }
+        | Command::UndeleteSnapshot { .. }
+        // Steps of operations that begin with `Authorize` if they are destructive.
+        | Command::GcBegin
+        | Command::GcBeginBeside
+        | Command::Replica(_)
+        | Command::Roster(_)
+        // Only controllers and agents propose these.
+        | Command::AddStore { .. }
+        | Command::AgentHello { .. }
+        | Command::AppendJournal { .. }
+        | Command::CloseSession { .. }
+        | Command::CommitSnapshot { .. }
+        | Command::DeleteByPolicy { .. }
+        | Command::ExpireSession { .. }
+        | Command::FinishJob { .. }
+        | Command::FixDeadline { .. }
+        | Command::ForgetPages { .. }
+        | Command::ForgetSnapshots { .. }
+        | Command::GcCondemn { .. }
+        | Command::GcDelete { .. }
+        | Command::GcEnd { .. }
+        | Command::GcRegister { .. }
+        | Command::GcSpare { .. }
+        | Command::Init { .. }
+        | Command::LoseJob { .. }
+        | Command::MarkTail { .. }
+        | Command::NoteRootDamage { .. }
+        | Command::NoteScrub { .. }
+        | Command::NoteTold { .. }
+        | Command::OfferJob { .. }
+        | Command::OpenJournal { .. }
+        | Command::OpenSession { .. }
+        | Command::PauseRetention
+        | Command::PruneJournal { .. }
+        | Command::RegisterPacks { .. }
+        | Command::RootsRemoved { .. }
+        | Command::RunPlanned { .. }
+        | Command::StartJob { .. }
+        | Command::TestPlanned { .. }
+        | Command::Tick { .. }
+        | Command::UseToken { .. } => None,
+    })
+}
+
+fn needs(action: &str, object: impl ToString, details: Value) -> Option<Operation> {
+    Some(Operation {
+        action: action.to_owned(),
+        object: object.to_string(),
+        details: details.to_string(),
+    })
+}
+
+fn on_snapshot(action: &str, snapshot: &Snapshot, mut details: Value) -> Option<Operation> {
+    details["finished_at"] = json!(time(snapshot.finished_at));
+    needs(action, format!("{}@{}", snapshot.source, snapshot.id), details)
+}
+
+fn restore(work: &JobWork, source: &SourceRef, agent: &Name) -> Result<Option<Operation>> {
+    let (snapshot, target, parameters) = match work {
+        JobWork::Backup
+        | JobWork::Check
+        | JobWork::TestRestore(_)
+        | JobWork::DrillRestore(_)
+        | JobWork::DrillCleanup(_) => return Ok(None),
+        JobWork::Restore(spec) if spec.options.as_ref().is_some_and(|options| options.dry_run) => {
+            return Ok(None);
+        }
+        // Only recovery plans create actions, and they are approved as a whole.
+        JobWork::Action(_) => return Ok(None),
+        JobWork::RestoreSource(spec) if spec.dry_run => return Ok(None),
+        JobWork::Restore(spec) => (spec.snapshot, &spec.target, value(spec)?),
+        JobWork::RestoreSource(spec) => (spec.snapshot, &spec.target, value(spec)?),
+        JobWork::RestoreCluster(spec) => (spec.snapshot, &spec.target, value(spec)?),
+    };
+    let object = format!("{source}@{snapshot} to {agent}:{target}");
+    Ok(needs("restore.run", object, parameters))
+}
+
+fn new_user(view: &impl Queries, spec: &UserSpec) -> Result<Option<Operation>> {
+    let mut vaults = Vec::new();
+    for id in &spec.vaults {
+        vaults.push(
+            view.vault(*id)?
+                .map_or_else(|| id.to_string(), |vault| vault.name.to_string()),
+        );
+    }
+    let details = json!({
+        "role": spec.role,
+        "vaults": if vaults.is_empty() { json!("all") } else { json!(vaults) },
+        "lifetime_seconds": spec.lifetime_ms / 1000,
+        "keys": spec.has_keys,
+    });
+    Ok(needs("user.create", &spec.name, details))
+}
+
+/// A policy as retention uses it.
+struct Plan {
+    document: String,
+    /// `None` for the built-in policy, which follows the controller's zone.
+    time_zone: Option<String>,
+}
+
+impl Plan {
+    fn of(document: &str, time_zone: &str) -> Self {
+        Self {
+            document: document.to_owned(),
+            time_zone: Some(time_zone.to_owned()),
+        }
+    }
+
+    fn built_in(name: &Name) -> Self {
+        Self {
+            document: Policy::standard(name.clone()).to_json().unwrap_or_default(),
+            time_zone: None,
+        }
+    }
+
+    /// The policy for a comparison with `other`. The zone of the built-in policy is not recorded, so against it only a
+    /// zone that the document names counts, and it counts as a change.
+    fn policy(&self, other: Option<&Self>) -> Option<Policy> {
+        let mut policy = Policy::from_json(&self.document).ok()?;
+        if other.is_some_and(|other| other.time_zone.is_some()) {
+            policy.time_zone = policy.time_zone.or(self.time_zone.clone());
+        }
+        Some(policy)
+    }
+
+    fn shown(&self) -> Value {
+        parsed(&self.document)
+    }
+}
+
+fn stored_policy(view: &impl Queries, name: &Name) -> Result<Option<Plan>> {
+    let stored = view.policy(name)?;
+    let stored = stored.map(|record| Plan::of(&record.document, &record.time_zone));
+    Ok(stored.or_else(|| (name.as_str() == STANDARD).then(|| Plan::built_in(name))))
+}
+
+/// The operation, if an existing source gets a weaker policy or any change to what it backs up.
+fn changed_source(
+    view: &impl Queries,
+    name: &SourceRef,
+    document: &str,
+    new: &Settings<'_>,
+    change: &PolicyChange,
+) -> Result<Option<Operation>> {
+    let Some(source) = view.source(name)? else {
+        return Ok(None);
+    };
+    let old = Settings {
+        files: &source.files,
+        postgres: &source.postgres,
+        spec: source.spec.as_ref(),
+        limits: &source.limits,
+    };
+    let old_policy = view.source_plan(name)?.map(|plan| plan.policy);
+    let inherited = view.group_of(name)?.and_then(|group| group.spec.policy);
+    let new_policy = match change {
+        PolicyChange::Keep | PolicyChange::Standard => old_policy.as_ref(),
+        PolicyChange::None => inherited.as_ref(),
+        PolicyChange::Is(name) => Some(name),
+    };
+    let plan = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
+    let (before, after) = (plan(old_policy.as_ref())?, plan(new_policy)?);
+    let keeps_policy = old_policy.as_ref() == new_policy
+        || after
+            .as_ref()
+            .is_some_and(|after| protects_as_much(after, before.as_ref()));
+    if keeps_policy && (old.files, old.postgres, old.spec) == (new.files, new.postgres, new.spec) {
+        return Ok(None);
+    }
+    // Backups use the settings, which an API client can send independently of the document.
+    let shown = |settings: &Settings<'_>, plan: Option<Plan>| -> Result<Value> {
+        let mut shown = value(settings)?;
+        shown["policy"] = plan.map_or_else(|| "none".into(), |plan| plan.shown());
+        Ok(shown)
+    };
+    let details =
+        json!({"before": shown(&old, before)?, "after": shown(new, after)?, "document": parsed(document)});
+    Ok(needs("source.put", name, details))
+}
+
+/// The operation, if an existing group changes, or a new one could cause existing snapshots to expire.
+fn changed_group(view: &impl Queries, spec: &GroupSpec) -> Result<Option<Operation>> {
+    let before = view.group(&spec.name)?.map(|group| group.spec);
+    let mut is_sensitive = before.as_ref().is_some_and(|before| before != spec);
+    if before.is_none() && spec.policy.is_some() {
+        is_sensitive = view.find_group_run(&spec.name, |_| true)?.is_some();
+        for member in &spec.members {
+            let has_snapshots = view.source(member)?.is_some_and(|source| source.snapshots > 0);
+            is_sensitive |= has_snapshots && inherits_policy(view, member)?;
+        }
+    }
+    let details =
+        json!({"before": before.map(|before| parsed(&before.document)), "after": parsed(&spec.document)});
+    Ok(needs("group.put", &spec.name, details).filter(|_| is_sensitive))
+}
+
+/// The operation, if `after` could protect less than `before`.
+fn weaker(action: &str, name: &Name, before: Option<&Plan>, after: &Plan) -> Option<Operation> {
+    if protects_as_much(after, before) {
+        return None;
+    }
+    needs(
+        action,
+        name,
+        json!({"before": before.map(Plan::shown), "after": after.shown()}),
+    )
+}
+
+/// Whether `after` backs up and retains at least what `before` does. Without a policy, nothing expires.
+fn protects_as_much(after: &Plan, before: Option<&Plan>) -> bool {
+    match (
+        after.policy(before),
+        before.map(|before| before.policy(Some(after))),
+    ) {
+        (Some(new), None) => retains_as_much(Some(&new), None),
+        (Some(new), Some(Some(old))) => retains_as_much(Some(&new), Some(&old)) && keeps_schedule(&new, &old),
+        // A policy that cannot be parsed cannot be compared.
+        (None, _) | (_, Some(None)) => false,
+    }
+}
+
+fn parsed(document: &str) -> Value {
+    serde_json::from_str(document).unwrap_or_else(|_| document.into())
+}
+
+fn value(parameters: &impl Serialize) -> Result<Value> {
+    serde_json::to_value(parameters)
+        .map_err(|error| Error::Internal(format!("cannot describe a request: {error}")))
+}
+
+/// RFC 3339; `None` for 0, which means no limit.
+fn time(at: UnixMillis) -> Option<String> {
+    let time = i64::try_from(at).ok();
+    let time = time.and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
+    (at != 0).then(|| time.map_or_else(|| at.to_string(), |time| time.to_string()))
+}

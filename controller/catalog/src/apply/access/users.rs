@@ -1,0 +1,151 @@
+//! Creates and revokes users.
+
+use super::approvals;
+use crate::{
+    access::{AccessChange, AccessQueries as _, User, UserSpec},
+    apply::{Context, Outcome, refuse},
+    command::{Actor, Reply},
+    keys,
+    kv::Read,
+};
+use holdfast_core::{ErrorKind, Name, UnixMillis};
+
+/// Most user records. They are read together.
+const USERS_MAX: usize = 1000;
+
+pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &AccessChange) -> Outcome {
+    match change {
+        AccessChange::CreateUser {
+            spec,
+            incarnation,
+            expires_at,
+            ..
+        } => create(cx, spec, *incarnation, *expires_at),
+        AccessChange::RevokeUser { name } => revoke(cx, name),
+        AccessChange::SetRule { required } => approvals::set_rule(cx, *required),
+        AccessChange::Decide { id, approve, .. } => approvals::decide(cx, *id, *approve),
+        AccessChange::Authorize(_) => Ok(Reply::Done),
+    }
+}
+
+/// The action and object of a change in the audit log.
+pub(super) fn describe(change: &AccessChange) -> (&'static str, String) {
+    match change {
+        AccessChange::CreateUser { spec, .. } => {
+            let mut text = format!("{} ({}", spec.name, spec.role.as_str());
+            text.extend(spec.vaults.iter().map(|vault| format!(", vault {vault}")));
+            text.push_str(if spec.has_keys { ", with keys)" } else { ")" });
+            ("user.create", text)
+        }
+        AccessChange::RevokeUser { name } => ("user.revoke", name.to_string()),
+        AccessChange::SetRule { required: true } => ("approval.enable", String::new()),
+        AccessChange::SetRule { required: false } => ("approval.disable", String::new()),
+        AccessChange::Decide { id, approve, summary } => (
+            if *approve {
+                "approval.approve"
+            } else {
+                "approval.reject"
+            },
+            format!("{id} ({summary})"),
+        ),
+        AccessChange::Authorize(operation) => (
+            "approval.use",
+            format!("{} {}", operation.action, operation.object),
+        ),
+    }
+}
+
+/// Refuses a command that was in flight when its user was revoked.
+pub(super) fn check_actor<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
+    let actor = &cx.proposal.actor;
+    if matches!(actor, Actor::User { .. })
+        && cx
+            .txn
+            .user_of(actor)?
+            .is_none_or(|user| user.revoked_at.is_some())
+    {
+        return refuse(ErrorKind::Denied, format!("{actor} has been revoked"));
+    }
+    Ok(())
+}
+
+fn create<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    spec: &UserSpec,
+    incarnation: u32,
+    expires_at: UnixMillis,
+) -> Outcome {
+    let name = &spec.name;
+    match cx.txn.user(name)? {
+        Some(old) if old.is_active(cx.now) || old.incarnation == incarnation => {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "user {name} already exists; choose another name, or first run: holdfastctl user revoke {name}"
+                ),
+            );
+        }
+        Some(old) => remove(cx, &old)?,
+        None => make_room(cx)?,
+    }
+    let creator = &cx.proposal.actor;
+    let counts_as = if cx.txn.requires_approval()? {
+        Some(cx.txn.person(creator)?)
+    } else {
+        None
+    };
+    let user = User {
+        spec: spec.clone(),
+        incarnation,
+        created_at: cx.now,
+        created_by: creator.clone(),
+        expires_at,
+        revoked_at: None,
+        counts_as,
+    };
+    cx.txn.put(keys::user(name), &user)?;
+    Ok(Reply::User(Box::new(user)))
+}
+
+/// At the limit, removes the oldest inactive user. A certificate without a record is invalid.
+fn make_room<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+    let users = cx.txn.users()?;
+    if users.len() < USERS_MAX {
+        return Ok(());
+    }
+    let now = cx.now;
+    let inactive = users.iter().filter(|user| !user.is_active(now));
+    match inactive.min_by_key(|user| user.created_at) {
+        Some(oldest) => remove(cx, oldest),
+        None => refuse(
+            ErrorKind::TooLarge,
+            format!("the limit of {USERS_MAX} active users has been reached; revoke unused ones"),
+        ),
+    }
+}
+
+fn remove<R: Read>(cx: &mut Context<'_, '_, R>, user: &User) -> Outcome<()> {
+    cx.txn.delete(keys::user(&user.spec.name));
+    approvals::withdraw(cx, &user.actor())
+}
+
+fn revoke<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
+    let Some(mut user) = cx.txn.user(name)? else {
+        return refuse(
+            ErrorKind::NotFound,
+            format!("there is no user {name}; see `holdfastctl user list`"),
+        );
+    };
+    user.revoked_at.get_or_insert(cx.now);
+    cx.txn.put(keys::user(name), &user)?;
+    approvals::withdraw(cx, &user.actor())?;
+    Ok(Reply::User(Box::new(user)))
+}
+
+/// Revokes every user after a rollback of the catalog, which may have undone revocations.
+pub(super) fn revoke_all<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+    for user in cx.txn.users()? {
+        revoke(cx, &user.spec.name)?;
+    }
+    approvals::remove_where(cx, |_| true)
+}

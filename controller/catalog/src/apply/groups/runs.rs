@@ -1,0 +1,245 @@
+//! Starts, advances, expires and imports the runs of groups.
+
+use super::turns::{self, save};
+use crate::{
+    apply::{
+        Context, Outcome, jobs, refuse,
+        snapshots::{self, shortfalls},
+    },
+    command::Reply,
+    keys,
+    kv::Read,
+    model::{Group, GroupRun, GroupRunRef, GroupRunState, JobState, JobWork, RunMember, Snapshot},
+    query::{Queries as _, groups::GroupQueries as _},
+    split,
+};
+use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
+
+/// A run without any snapshot is listed until this many newer runs exist.
+const EMPTY_RUNS_KEPT: usize = 50;
+
+/// A group that has no run in progress.
+pub(super) fn find_idle_group<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<Group> {
+    match cx.txn.group(name)? {
+        None => refuse(
+            ErrorKind::NotFound,
+            format!("there is no group {name}; see `holdfastctl get groups`"),
+        ),
+        Some(Group {
+            active_run: Some(run),
+            ..
+        }) => refuse(
+            ErrorKind::Conflict,
+            format!(
+                "run {} of group {name} is in progress; wait, or cancel its job (see `holdfastctl get jobs`)",
+                run.number
+            ),
+        ),
+        Some(group) => Ok(group),
+    }
+}
+
+/// Replies with the number of the new run.
+pub(super) fn start<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    name: &Name,
+    planned: Option<UnixMillis>,
+) -> Outcome {
+    let mut group = find_idle_group(cx, name)?;
+    let prefix = keys::group_run_prefix(name);
+    let recent = cx.txn.list::<GroupRun>(&prefix, None, 2 * EMPTY_RUNS_KEPT)?.items;
+    for old in recent.iter().skip(EMPTY_RUNS_KEPT) {
+        if old.members.iter().all(|member| member.snapshot.is_none()) {
+            cx.txn.delete(keys::group_run(name, old.number, old.created_at));
+        }
+    }
+    let members = group.spec.members.iter().map(|source| RunMember {
+        source: source.clone(),
+        job: None,
+        snapshot: None,
+        error: None,
+    });
+    let last_number = recent.first().map_or(0, |run| run.number).max(group.last_number);
+    let last_number = last_number.max(split::numbers_skipped(&*cx.txn)?);
+    let run = GroupRun {
+        group: name.clone(),
+        number: last_number.saturating_add(1),
+        created_at: cx.now,
+        requested_by: planned.is_none().then(|| cx.proposal.actor.to_string()),
+        max_spread_ms: group.spec.max_spread_ms,
+        members: members.collect(),
+        state: GroupRunState::Running,
+        error: String::new(),
+        turn_at: cx.now,
+        started_at: 0,
+        finished_at: 0,
+        is_expired: false,
+    };
+    if let Some(planned) = planned.filter(|planned| *planned != group.planned) {
+        (group.planned, group.failures, group.failed_at) = (planned, 0, 0);
+    }
+    group.active_run = Some(run.id());
+    cx.txn.put(keys::group(name), &group)?;
+    save(cx, &run)?;
+    Ok(Reply::Count(run.number))
+}
+
+/// The entry that creates the job also records it in the run, so a failover can neither lose nor repeat a member.
+pub(super) fn queue<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: &GroupRunRef,
+    source: &SourceRef,
+    job_id: JobId,
+    agent: &Name,
+) -> Outcome {
+    let (group, mut run, at) = find_turn(cx, id, source)?;
+    if run.members[at].job.is_some() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("the backup of {source} is already queued"),
+        );
+    }
+    let Reply::Job(mut job) = jobs::create(cx, job_id, &JobWork::Backup, source, agent)? else {
+        return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
+    };
+    job.requested_by = group.label();
+    cx.txn.put(keys::job(job.id), &*job)?;
+    run.members[at].job = Some(job.id);
+    save(cx, &run)?;
+    Ok(Reply::Job(job))
+}
+
+pub(super) fn give_up<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: &GroupRunRef,
+    source: &SourceRef,
+    reason: &str,
+) -> Outcome {
+    let (group, mut run, at) = find_turn(cx, id, source)?;
+    let job = run.members[at]
+        .job
+        .map(|job| cx.txn.job(job))
+        .transpose()?
+        .flatten();
+    if job.as_ref().is_some_and(|job| job.state == JobState::Running) {
+        return refuse(ErrorKind::Conflict, format!("the backup of {source} is running"));
+    }
+    let reason = turns::shortened(reason);
+    run.members[at].error = Some(reason.clone());
+    // First, so that the cancellation of the job does not cancel the run.
+    turns::end_turn(cx, group, run)?;
+    if let Some(job) = job.filter(|job| !job.state.is_over()) {
+        jobs::cancel(cx, job.id)?;
+    }
+    if cx.txn.source(source)?.is_some() {
+        shortfalls::update(cx, source, |shortfall| shortfall.error = Some(reason))?;
+    }
+    Ok(Reply::Done)
+}
+
+/// The group, its run in progress and the index of `source` in it, provided that it is that member's turn.
+fn find_turn<R: Read>(
+    cx: &Context<'_, '_, R>,
+    id: &GroupRunRef,
+    source: &SourceRef,
+) -> Outcome<(Group, GroupRun, usize)> {
+    match turns::current(cx, &id.group)? {
+        Some((group, run, at)) if run.id() == *id && run.members[at].source == *source => {
+            Ok((group, run, at))
+        }
+        _ => refuse(
+            ErrorKind::Conflict,
+            format!(
+                "run {} of group {} is not waiting for {source}",
+                id.number, id.group
+            ),
+        ),
+    }
+}
+
+/// Replies with the number of runs. One entry deletes all their snapshots, or none.
+pub(super) fn expire<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    name: &Name,
+    ids: &[GroupRunRef],
+    settings: (UnixMillis, UnixMillis),
+    histories: &[(SourceRef, [u8; 32])],
+    undo_ms: u64,
+) -> Outcome {
+    let changed =
+        format!("group {name} changed after the retention plan was computed; it will be recomputed");
+    let group = cx.txn.group(name)?;
+    if group
+        .map(|group| cx.txn.group_settings_times(&group))
+        .transpose()?
+        != Some(settings)
+    {
+        return refuse(ErrorKind::Conflict, changed);
+    }
+    let had_good_run = cx.txn.good_group_run(name, None)?.is_some();
+    let mut going: Vec<Snapshot> = Vec::new();
+    for id in ids {
+        let run = cx.txn.group_run(id)?;
+        let Some(mut run) = run.filter(|run| run.group == *name && run.state != GroupRunState::Running)
+        else {
+            return refuse(ErrorKind::Conflict, changed);
+        };
+        run.is_expired = true;
+        save(cx, &run)?;
+        going.extend(cx.txn.inspect_group_run(run)?.snapshots);
+    }
+    for (source, history) in histories {
+        let own = going.iter().filter(|snapshot| snapshot.source == *source);
+        let own: Vec<_> = own.map(|snapshot| snapshot.id).collect();
+        going.retain(|snapshot| snapshot.source != *source);
+        snapshots::delete_by_policy(cx, source, &own, history, undo_ms)?;
+    }
+    if !going.is_empty() {
+        return refuse(ErrorKind::Conflict, changed);
+    }
+    if had_good_run && cx.txn.good_group_run(name, None)?.is_none() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("retention never deletes the last good run of group {name}"),
+        );
+    }
+    Ok(Reply::Count(ids.len() as u64))
+}
+
+pub(super) fn import<R: Read>(cx: &mut Context<'_, '_, R>, run: &GroupRun) -> Outcome {
+    let mut run = run.clone();
+    let mut present = Vec::new();
+    for member in &run.members {
+        let Some(id) = member.snapshot else { continue };
+        if cx.txn.run_of_snapshot(id)?.is_some() {
+            return Ok(Reply::Done);
+        }
+        if cx
+            .txn
+            .snapshot(id)?
+            .is_some_and(|found| found.source == member.source)
+        {
+            present.push(id);
+        }
+    }
+    let known = cx.txn.group_runs(&run.group)?;
+    if present.is_empty() || known.iter().any(|other| other.created_at == run.created_at) {
+        return Ok(Reply::Done);
+    }
+    // Both catalogs may have had runs since they diverged. The number must sort this one by its time.
+    if let Some(older) = known.iter().find(|other| other.created_at < run.created_at) {
+        run.number = run.number.max(older.number);
+    }
+    if let Some(newer) = known.iter().rfind(|other| other.created_at > run.created_at) {
+        run.number = run.number.min(newer.number);
+    }
+    if run.state == GroupRunState::Running {
+        run.state = GroupRunState::Failed;
+        "it was in progress when the catalog was copied".clone_into(&mut run.error);
+    }
+    for id in present {
+        cx.txn.put(keys::group_snapshot(id), &run.id())?;
+    }
+    save(cx, &run)?;
+    Ok(Reply::Done)
+}

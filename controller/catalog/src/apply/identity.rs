@@ -1,0 +1,379 @@
+//! The cluster, its vaults and stores, tokens and agents.
+
+use super::{Context, Outcome, deleted_agents, members::roster, refuse, sessions};
+use crate::{
+    command::Reply,
+    keys,
+    kv::Read,
+    model::{AdminKey, Agent, Meta, Peer, Rotation, SessionState, Store, Token, TokenRole, Vault},
+    query::Queries,
+};
+use holdfast_core::{ErrorKind, Name, StoreId, VaultId, limits};
+
+/// Most addresses of controllers that hosts are told.
+const ADDRESSES_MAX: usize = 8;
+/// Longest of them: a DNS name and a port.
+const ADDRESS_LEN_MAX: usize = 262;
+/// Most key objects of one vault: each rotation adds one.
+const KEY_OBJECTS_MAX: u32 = 1024;
+/// Most paths that an agent may announce.
+const ALLOW_MAX: usize = 256;
+
+pub(super) struct NewToken<'a> {
+    pub auth_hash: &'a [u8; 32],
+    pub role: TokenRole,
+    pub name: &'a Name,
+    pub vault: Option<VaultId>,
+    pub wrapped_vault: &'a [u8],
+    pub ttl_ms: u64,
+    pub replace: bool,
+}
+
+pub(super) struct Hello<'a> {
+    pub agent: &'a Name,
+    pub incarnation: u32,
+    pub version: &'a str,
+    pub signing_key: &'a [u8],
+    pub sealing_key: &'a [u8],
+    pub keys_mac: &'a [u8],
+    pub allow: &'a [String],
+}
+
+pub(super) fn init<R: Read>(cx: &mut Context<'_, '_, R>, meta: &Meta) -> Outcome {
+    if let Some(there) = cx.txn.meta()? {
+        return if there.cluster == meta.cluster {
+            Ok(Reply::Done)
+        } else {
+            refuse(
+                ErrorKind::Conflict,
+                format!("this node already belongs to cluster {}", there.cluster),
+            )
+        };
+    }
+    cx.txn.put(
+        vec![keys::META],
+        &Meta {
+            founded_at: cx.now,
+            ..meta.clone()
+        },
+    )?;
+    Ok(Reply::Done)
+}
+
+pub(super) fn add_admin_key<R: Read>(cx: &mut Context<'_, '_, R>, key: &AdminKey) -> Outcome {
+    let Some(mut meta) = cx.txn.meta()? else {
+        return refuse(ErrorKind::Unavailable, "the cluster is not initialised yet");
+    };
+    if key.0.len() != 32 {
+        return refuse(ErrorKind::Invalid, "an Ed25519 public key must be 32 bytes");
+    }
+    if !meta.admin_keys.contains(key) {
+        meta.admin_keys.push(key.clone());
+        cx.txn.put(vec![keys::META], &meta)?;
+    }
+    Ok(Reply::Done)
+}
+
+pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, remove: bool) -> Outcome {
+    let Some(mut meta) = cx.txn.meta()? else {
+        return refuse(ErrorKind::Unavailable, "the cluster is not initialised yet");
+    };
+    if address.len() > ADDRESS_LEN_MAX {
+        return refuse(
+            ErrorKind::Invalid,
+            format!("an address must not exceed {ADDRESS_LEN_MAX} bytes"),
+        );
+    }
+    let is_known = meta.addresses.iter().any(|known| known == address);
+    let changed = is_known == remove;
+    if remove {
+        meta.addresses.retain(|known| known != address);
+    } else if !is_known {
+        if meta.addresses.len() >= ADDRESSES_MAX {
+            return refuse(
+                ErrorKind::TooLarge,
+                format!(
+                    "{ADDRESSES_MAX} addresses are already advertised; remove an old one: holdfastctl address \
+                     remove {}",
+                    meta.addresses.last().map_or("ADDRESS", String::as_str)
+                ),
+            );
+        }
+        // The newest is where the controller most likely is.
+        meta.addresses.insert(0, address.to_owned());
+    }
+    if changed {
+        cx.txn.put(vec![keys::META], &meta)?;
+    }
+    Ok(Reply::Put {
+        created: changed && !remove,
+        changed,
+    })
+}
+
+pub(super) fn put_vault<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: VaultId,
+    name: &Name,
+    key_object: &[u8],
+) -> Outcome {
+    if key_object.is_empty() || key_object.len() > limits::KEY_OBJECT_MAX {
+        return refuse(
+            ErrorKind::Invalid,
+            format!(
+                "a key object must be 1 to {} bytes, not {}",
+                limits::KEY_OBJECT_MAX,
+                key_object.len()
+            ),
+        );
+    }
+    if let Some(other) = cx.txn.vault_by_name(name)?
+        && other.id != id
+    {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("vault {name} already exists with ID {}", other.id),
+        );
+    }
+    let mut vault = match cx.txn.vault(id)? {
+        Some(vault) if vault.name != *name => {
+            return refuse(
+                ErrorKind::Conflict,
+                format!("vault {id} is named {}, not {name}", vault.name),
+            );
+        }
+        Some(vault) => vault,
+        None => Vault {
+            id,
+            name: name.clone(),
+            key_objects: 0,
+            created_at: cx.now,
+        },
+    };
+    if cx.txn.key_objects(id)?.iter().any(|object| object == key_object) {
+        return Ok(Reply::Put {
+            created: false,
+            changed: false,
+        });
+    }
+    if vault.key_objects == KEY_OBJECTS_MAX {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("vault {name} already has {KEY_OBJECTS_MAX} key objects"),
+        );
+    }
+    let created = vault.key_objects == 0;
+    cx.txn.put(
+        keys::vault_key(id, vault.key_objects),
+        &serde_bytes::Bytes::new(key_object),
+    )?;
+    vault.key_objects += 1;
+    cx.txn.put(keys::vault(id), &vault)?;
+    cx.txn.put(keys::vault_name(name), &id)?;
+    Ok(Reply::Put {
+        created,
+        changed: true,
+    })
+}
+
+pub(super) fn create_token<R: Read>(cx: &mut Context<'_, '_, R>, new: NewToken<'_>) -> Outcome {
+    let longest = u64::try_from(limits::TOKEN_TTL_MAX.as_millis()).unwrap_or(u64::MAX);
+    if new.ttl_ms == 0 || new.ttl_ms > longest {
+        return refuse(
+            ErrorKind::Invalid,
+            "--ttl must be greater than zero and at most 7 days",
+        );
+    }
+    if new.wrapped_vault.len() > limits::KEY_OBJECT_MAX {
+        return refuse(ErrorKind::TooLarge, "the wrapped vault keys are too long");
+    }
+    if cx.txn.token(new.auth_hash)?.is_some() {
+        return refuse(ErrorKind::Conflict, "this token already exists; create another");
+    }
+    if new.role == TokenRole::Agent {
+        let Some(vault) = new.vault else {
+            return refuse(ErrorKind::Invalid, "an agent token must specify a vault");
+        };
+        if cx.txn.vault(vault)?.is_none() {
+            return refuse(ErrorKind::NotFound, format!("there is no vault {vault}"));
+        }
+        check_name(cx, new.name, vault, new.replace)?;
+    } else {
+        roster::check_name_is_free(cx, new.name)?;
+    }
+    let expires_at = cx.now.saturating_add(new.ttl_ms);
+    let token = Token {
+        auth_hash: *new.auth_hash,
+        role: new.role,
+        name: new.name.clone(),
+        vault: new.vault,
+        wrapped_vault: new.wrapped_vault.to_vec(),
+        expires_at,
+        replace: new.replace,
+        used_at: None,
+    };
+    cx.txn.put(keys::token(new.auth_hash), &token)?;
+    Ok(Reply::Token { expires_at })
+}
+
+/// Whether an agent of this name may join: a new name, or one that is meant to be replaced.
+fn check_name<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    name: &Name,
+    vault: VaultId,
+    replace: bool,
+) -> Outcome<Option<Agent>> {
+    let Some(agent) = cx.txn.agent(name)? else {
+        return deleted_agents::before(cx, name, vault, replace);
+    };
+    match &agent {
+        _ if !replace => refuse(
+            ErrorKind::Conflict,
+            format!(
+                "agent {name} already exists; for a rebuilt host, run: holdfastctl token create {name} --replace"
+            ),
+        ),
+        agent if agent.vault != vault => refuse(
+            ErrorKind::Conflict,
+            format!(
+                "agent {name} belongs to vault {}, but the token is for vault {vault}",
+                agent.vault
+            ),
+        ),
+        _ => Ok(Some(agent)),
+    }
+}
+
+pub(super) fn use_token<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    auth_hash: &[u8; 32],
+    name: &Name,
+    version: &str,
+    controller: Option<&Peer>,
+) -> Outcome {
+    // One text for all that is wrong with a token: a stranger learns nothing from it.
+    let not_valid = super::TOKEN_NOT_VALID;
+    let Some(mut token) = cx.txn.token(auth_hash)? else {
+        return refuse(ErrorKind::Unauthenticated, not_valid);
+    };
+    if !token.is_good(name, cx.now) {
+        return refuse(ErrorKind::Unauthenticated, not_valid);
+    }
+    let incarnation = match (token.role, token.vault) {
+        (TokenRole::Controller, _) => {
+            if let Some(peer) = controller {
+                roster::enrol(cx, name, peer)?;
+            }
+            1
+        }
+        (TokenRole::Agent, None) => return refuse(ErrorKind::Invalid, "the token does not specify a vault"),
+        (TokenRole::Agent, Some(vault)) => {
+            let before = check_name(cx, name, vault, token.replace)?;
+            if before.is_some() {
+                // The old host may still run: what it holds open ends here.
+                end_sessions_of(cx, name, "the host was replaced")?;
+            }
+            let incarnation = before.map_or(1, |agent| agent.incarnation + 1);
+            let agent = Agent {
+                name: name.clone(),
+                vault,
+                incarnation,
+                signing_key: Vec::new(),
+                sealing_key: Vec::new(),
+                keys_mac: Vec::new(),
+                joined_at: cx.now,
+                allow: Vec::new(),
+                version: version.chars().take(64).collect(),
+                rotation: Rotation::default(),
+            };
+            cx.txn.put(keys::agent(name), &agent)?;
+            cx.txn.delete(keys::agent_deleted(name));
+            incarnation
+        }
+    };
+    let handed_out = token.clone();
+    token.used_at = Some(cx.now);
+    token.wrapped_vault.clear();
+    cx.txn.put(keys::token(auth_hash), &token)?;
+    Ok(Reply::Joined {
+        token: handed_out,
+        incarnation,
+    })
+}
+
+pub(super) fn end_sessions_of<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    agent: &Name,
+    reason: &str,
+) -> Outcome<()> {
+    for session in cx.txn.open_sessions()? {
+        if session.agent == *agent {
+            sessions::end(cx, session, SessionState::Expired, reason)?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn hello<R: Read>(cx: &mut Context<'_, '_, R>, hello: Hello<'_>) -> Outcome {
+    let Some(mut agent) = cx.txn.agent(hello.agent)? else {
+        return refuse(ErrorKind::NotFound, format!("there is no agent {}", hello.agent));
+    };
+    if agent.incarnation != hello.incarnation {
+        return refuse(
+            ErrorKind::Denied,
+            format!("agent {} was replaced by a newer host", hello.agent),
+        );
+    }
+    if hello.signing_key.len() != 32 || hello.sealing_key.len() > 256 || hello.keys_mac.len() > 64 {
+        return refuse(ErrorKind::Invalid, "the agent's keys have invalid lengths");
+    }
+    if hello.allow.len() > ALLOW_MAX || hello.allow.iter().any(|path| path.len() > 4096) {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("an agent can announce at most {ALLOW_MAX} paths"),
+        );
+    }
+    let is_first = agent.signing_key.is_empty();
+    let has_same_keys = agent.signing_key == hello.signing_key
+        && agent.sealing_key == hello.sealing_key
+        && agent.keys_mac == hello.keys_mac;
+    if !is_first && !has_same_keys {
+        return refuse(
+            ErrorKind::Denied,
+            format!(
+                "the keys of agent {} have changed since it joined; join it again: holdfastctl token create {} \
+                 --replace",
+                hello.agent, hello.agent
+            ),
+        );
+    }
+    agent.signing_key = hello.signing_key.to_vec();
+    agent.sealing_key = hello.sealing_key.to_vec();
+    agent.keys_mac = hello.keys_mac.to_vec();
+    agent.version = hello.version.chars().take(64).collect();
+    agent.allow = hello.allow.to_vec();
+    cx.txn.put(keys::agent(hello.agent), &agent)?;
+    Ok(Reply::Done)
+}
+
+pub(super) fn add_store<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: StoreId,
+    site: &Name,
+    path: &str,
+) -> Outcome {
+    let store = Store {
+        id,
+        site: site.clone(),
+        path: path.to_owned(),
+    };
+    let before: Option<Store> = cx.txn.record(&keys::store(id))?;
+    let changed = before.as_ref() != Some(&store);
+    if changed {
+        cx.txn.put(keys::store(id), &store)?;
+    }
+    Ok(Reply::Put {
+        created: before.is_none(),
+        changed,
+    })
+}

@@ -1,0 +1,486 @@
+//! Jobs: one winner per attempt, and an end for every job.
+
+mod cluster_restores;
+mod clusters;
+mod history;
+mod test_restores;
+
+use super::{
+    Context, Outcome, groups::turns, journal::streams, policies, refuse, sessions, storage::replicas,
+};
+use crate::{
+    command::{Actor, Reply},
+    keys,
+    kv::Read,
+    model::{Action, Job, JobOutcome, JobState, JobWork, RunStats, SessionState, SnapshotState},
+    query::Queries,
+};
+use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
+
+/// Attempts that a backup gets by itself when something interrupts it: with the pauses between them, over an hour in which an agent
+/// is connected. While it is not, none is used up.
+const ATTEMPTS_MAX: u32 = 12;
+/// The first interruption costs no pause, since most are over once an agent is heard again; later ones cost this, doubled each time.
+const PAUSE_MILLIS: u64 = 5_000;
+/// Longest pause before the next attempt.
+const PAUSE_MAX_MILLIS: u64 = 15 * 60_000;
+/// Longest error text kept with a job, in characters.
+const ERROR_MAX: usize = 2000;
+/// Most findings kept with a check: more than there are things to find, and a bound on the job's record.
+const FINDINGS_MAX: usize = 16;
+/// The most steps that one preflight examines.
+const PREFLIGHT_STEPS_MAX: usize = 1024;
+/// Most paths of one restore.
+const RESTORE_PATHS_MAX: usize = 1000;
+/// Longest path of one, or pattern, in bytes: PATH_MAX. The agent holds patterns against every name that it meets.
+const RESTORE_PATH_MAX: usize = 4096;
+
+pub(super) fn create<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: JobId,
+    work: &JobWork,
+    source_name: &SourceRef,
+    agent: &Name,
+) -> Outcome {
+    if cx.txn.job(id)?.is_some() {
+        return refuse(ErrorKind::Conflict, format!("job {id} already exists"));
+    }
+    if cx.txn.agent(agent)?.is_none() {
+        return refuse(ErrorKind::NotFound, format!("there is no agent {agent}"));
+    }
+    match work {
+        JobWork::Backup => {
+            let Some(mut source) = cx.txn.source(source_name)? else {
+                return refuse(ErrorKind::NotFound, format!("there is no source {source_name}"));
+            };
+            sessions::check_serves(&source, agent)?;
+            streams::check_backup(&source)?;
+            if let Some(job) = source.active_job {
+                let is_automatic = |job: &Job| {
+                    policies::of_job(job).is_some()
+                        || (source.is_followed() && job.requested_by == Actor::System.to_string())
+                };
+                let planned = cx.txn.job(job)?.filter(is_automatic);
+                if let Some(planned) = planned {
+                    return ask_for(cx, planned);
+                }
+                return refuse(
+                    ErrorKind::Conflict,
+                    format!(
+                        "source {source_name} has an unfinished job {job}; wait, or run: holdfastctl job cancel \
+                         {job}"
+                    ),
+                );
+            }
+            if let Some(system_id) = clusters::of(&source) {
+                clusters::check_free(cx, system_id, id)?;
+            }
+            source.active_job = Some(id);
+            cx.txn.put(keys::source(source_name), &source)?;
+        }
+        JobWork::Check => {
+            let Some(source) = cx.txn.source(source_name)? else {
+                return refuse(ErrorKind::NotFound, format!("there is no source {source_name}"));
+            };
+            if source.files.is_some() {
+                return refuse(
+                    ErrorKind::Invalid,
+                    format!("source {source_name} is a file source, which has no server to check"),
+                );
+            }
+            sessions::check_serves(&source, agent)?;
+        }
+        JobWork::DrillRestore(spec) => cluster_restores::check_visible(cx, source_name, spec.snapshot)?,
+        JobWork::DrillCleanup(_) => {}
+        JobWork::TestRestore(spec) if spec.recovery.is_none() => {
+            cluster_restores::check_visible(cx, source_name, spec.snapshot)?;
+        }
+        JobWork::TestRestore(spec) => {
+            cluster_restores::check_backup(cx, source_name, spec.snapshot, spec.recovery.as_ref())?;
+        }
+        JobWork::Action(spec) => match &spec.action {
+            Action::BuildStandby { snapshot, .. } => {
+                cluster_restores::check_backup(cx, source_name, *snapshot, None)?;
+            }
+            Action::Preflight { steps } if steps.len() > PREFLIGHT_STEPS_MAX => {
+                return refuse(
+                    ErrorKind::TooLarge,
+                    format!("at most {PREFLIGHT_STEPS_MAX} jobs of a plan can be checked on one agent"),
+                );
+            }
+            _ => {}
+        },
+        JobWork::RestoreCluster(spec) => cluster_restores::check(cx, source_name, spec)?,
+        JobWork::RestoreSource(spec) => {
+            cluster_restores::check_visible(cx, source_name, spec.snapshot)?;
+        }
+        JobWork::Restore(spec) => {
+            let is_visible = cx
+                .txn
+                .snapshot(spec.snapshot)?
+                .is_some_and(|s| s.state == SnapshotState::Visible);
+            if !is_visible {
+                return refuse(
+                    ErrorKind::NotFound,
+                    format!("there is no snapshot {} to restore", spec.snapshot),
+                );
+            }
+            if spec.paths.len() > RESTORE_PATHS_MAX {
+                return refuse(
+                    ErrorKind::TooLarge,
+                    format!("a restore can specify at most {RESTORE_PATHS_MAX} paths"),
+                );
+            }
+            let mut paths = spec.paths.iter().chain([&spec.target]);
+            if paths.any(|path| path.len() > RESTORE_PATH_MAX) {
+                return refuse(
+                    ErrorKind::TooLarge,
+                    format!("a restore path must not exceed {RESTORE_PATH_MAX} bytes"),
+                );
+            }
+        }
+    }
+    let job = Job {
+        id,
+        work: work.clone(),
+        source: source_name.clone(),
+        agent: agent.clone(),
+        state: JobState::Queued,
+        attempt: 1,
+        created_at: cx.now,
+        not_before: 0,
+        started_at: 0,
+        finished_at: 0,
+        outcome: None,
+        session: None,
+        requested_by: cx.proposal.actor.to_string(),
+        trace: cx.proposal.trace.chars().take(128).collect(),
+    };
+    cx.txn.put(keys::job_active(agent, id), &id)?;
+    save(cx, job)
+}
+
+/// Somebody asks for a backup while a planned one is not over. One that has not begun is what he wants; what runs may have read files
+/// before he changed them.
+fn ask_for<R: Read>(cx: &mut Context<'_, '_, R>, mut planned: Job) -> Outcome {
+    let is_begun = planned.state == JobState::Running;
+    if is_begun || !cx.proposal.actor.is_client() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "a scheduled backup of {} is running and may have read files before they changed; try again when \
+                 job {} has finished",
+                planned.source, planned.id
+            ),
+        );
+    }
+    planned.requested_by = cx.proposal.actor.to_string();
+    save(cx, planned)
+}
+
+pub(super) fn move_to<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: JobId,
+    attempt: u32,
+    agent: &Name,
+) -> Outcome {
+    let mut job = find(cx, id, attempt)?;
+    let is_waiting = job.work == JobWork::Backup && matches!(job.state, JobState::Queued | JobState::Offered);
+    let is_member = cx
+        .txn
+        .source(&job.source)?
+        .is_some_and(|source| source.is_served_by(agent));
+    if !is_waiting || !is_member || cx.txn.agent(agent)?.is_none() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "job {id} is {} on agent {} and cannot move to {agent}",
+                job.state.as_str(),
+                job.agent
+            ),
+        );
+    }
+    cx.txn.delete(keys::job_active(&job.agent, id));
+    cx.txn.put(keys::job_active(agent, id), &id)?;
+    // A new attempt invalidates any offer that the previous agent still holds.
+    job.attempt = job.attempt.saturating_add(1);
+    (job.agent, job.state, job.not_before) = (agent.clone(), JobState::Queued, 0);
+    save(cx, job)
+}
+
+pub(super) fn offer<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome {
+    let mut job = find(cx, id, attempt)?;
+    if job.state == JobState::Queued {
+        job.state = JobState::Offered;
+    }
+    save(cx, job)
+}
+
+pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome {
+    let mut job = find(cx, id, attempt)?;
+    if !matches!(job.state, JobState::Queued | JobState::Offered) {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("attempt {attempt} of job {id} is already {}", job.state.as_str()),
+        );
+    }
+    job.state = JobState::Running;
+    job.started_at = cx.now;
+    save(cx, job)
+}
+
+pub(super) fn finish<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: JobId,
+    attempt: u32,
+    outcome: &JobOutcome,
+) -> Outcome {
+    let job = find(cx, id, attempt)?;
+    if job.state.is_over() {
+        // The first report counts; an agent that did not get the answer reports again.
+        return Ok(Reply::Job(Box::new(job)));
+    }
+    if !outcome.state.is_over() {
+        return refuse(ErrorKind::Invalid, "a job cannot finish in a non-final state");
+    }
+    let mut outcome = JobOutcome {
+        error: outcome.error.chars().take(ERROR_MAX).collect(),
+        findings: outcome.findings.iter().take(FINDINGS_MAX).cloned().collect(),
+        test: match job.work {
+            JobWork::TestRestore(_) | JobWork::DrillRestore(_) => outcome.test.clone(),
+            _ => None,
+        },
+        cluster: match job.work {
+            JobWork::Action(_) | JobWork::DrillRestore(_) | JobWork::RestoreCluster(_) => {
+                outcome.cluster.clone()
+            }
+            _ => None,
+        },
+        ..outcome.clone()
+    };
+    if job.work == JobWork::Backup {
+        match committed_outcome(cx, &job)? {
+            // What the catalog holds counts, whatever the agent believes.
+            Some(mut committed) => {
+                if !matches!(outcome.state, JobState::Succeeded | JobState::Partial) {
+                    committed =
+                        replicas::unacknowledged(cx, &job, committed, JobState::Failed, &outcome.error)?;
+                }
+                outcome = JobOutcome {
+                    limits: outcome.limits,
+                    findings: outcome.findings,
+                    ..committed
+                }
+            }
+            None if matches!(outcome.state, JobState::Succeeded | JobState::Partial) => {
+                outcome.state = JobState::Failed;
+                outcome.error_kind = Some(ErrorKind::Internal);
+                "the agent reports success, but no snapshot was committed".clone_into(&mut outcome.error);
+                outcome.snapshot = None;
+            }
+            None => outcome.snapshot = None,
+        }
+        if outcome.state == JobState::Failed && outcome.error_kind.is_some_and(is_interruption) {
+            return try_again(cx, job, &outcome.error);
+        }
+    }
+    end(cx, job, outcome, "its job ended")
+}
+
+pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32, reason: &str) -> Outcome {
+    let mut job = find(cx, id, attempt)?;
+    match job.state {
+        JobState::Queued => return Ok(Reply::Job(Box::new(job))),
+        JobState::Offered => {
+            job.state = JobState::Queued;
+            return save(cx, job);
+        }
+        JobState::Running => {}
+        over => {
+            return refuse(
+                ErrorKind::Conflict,
+                format!("job {id} is already {}", over.as_str()),
+            );
+        }
+    }
+    if let Some(committed) = committed_outcome(cx, &job)? {
+        let why: String = reason.chars().take(ERROR_MAX).collect();
+        let committed = replicas::unacknowledged(cx, &job, committed, JobState::Failed, &why)?;
+        return end(cx, job, committed, reason);
+    }
+    let reason: String = reason.chars().take(ERROR_MAX).collect();
+    match job.work {
+        JobWork::Backup => try_again(cx, job, &reason),
+        JobWork::Check
+        | JobWork::Action(_)
+        | JobWork::TestRestore(_)
+        | JobWork::DrillRestore(_)
+        | JobWork::DrillCleanup(_)
+        | JobWork::RestoreSource(_) => {
+            let outcome = over(JobState::Interrupted, ErrorKind::Interrupted, reason.clone());
+            end(cx, job, outcome, &reason)
+        }
+        JobWork::Restore(_) | JobWork::RestoreCluster(_) => {
+            let text = format!(
+                "{reason}; what was restored so far is in the target, start it again with --in-place"
+            );
+            end(
+                cx,
+                job,
+                over(JobState::Interrupted, ErrorKind::Interrupted, text),
+                &reason,
+            )
+        }
+    }
+}
+
+/// What ended a run has nothing to do with its source: another attempt may succeed.
+fn is_interruption(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::Fenced | ErrorKind::Interrupted)
+}
+
+/// Queues a backup again, after a pause; fails it once it had enough attempts.
+fn try_again<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, reason: &str) -> Outcome {
+    if job.attempt >= ATTEMPTS_MAX {
+        let text = format!("interrupted {ATTEMPTS_MAX} times, last: {reason}");
+        return end(
+            cx,
+            job,
+            over(JobState::Failed, ErrorKind::Unavailable, text),
+            reason,
+        );
+    }
+    end_session(cx, &job, reason)?;
+    let pause = match job.attempt {
+        1 => 0,
+        attempt => PAUSE_MAX_MILLIS.min(PAUSE_MILLIS << (attempt - 2)),
+    };
+    job.state = JobState::Queued;
+    job.attempt += 1;
+    job.not_before = cx.now + pause;
+    job.started_at = 0;
+    job.session = None;
+    save(cx, job)
+}
+
+pub(super) fn cancel<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId) -> Outcome {
+    let Some(job) = cx.txn.job(id)? else {
+        return refuse(ErrorKind::NotFound, format!("there is no job {id}"));
+    };
+    if job.state.is_over() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("job {id} has already finished: {}", job.state.as_str()),
+        );
+    }
+    if let Some(committed) = committed_outcome(cx, &job)? {
+        let committed =
+            replicas::unacknowledged(cx, &job, committed, JobState::Cancelled, "the job was cancelled")?;
+        return end(cx, job, committed, "its snapshot is visible");
+    }
+    let text = format!("cancelled by {}", cx.proposal.actor);
+    end(
+        cx,
+        job,
+        over(JobState::Cancelled, ErrorKind::Interrupted, text.clone()),
+        &text,
+    )
+}
+
+fn over(state: JobState, kind: ErrorKind, error: String) -> JobOutcome {
+    JobOutcome {
+        state,
+        error_kind: Some(kind),
+        error,
+        snapshot: None,
+        stats: RunStats::default(),
+        limits: None,
+        findings: Vec::new(),
+        test: None,
+        cluster: None,
+    }
+}
+
+/// How a backup ended if its session made a snapshot.
+fn committed_outcome<R: Read>(cx: &Context<'_, '_, R>, job: &Job) -> Outcome<Option<JobOutcome>> {
+    let Some(session) = job.session else {
+        return Ok(None);
+    };
+    let Some(session) = cx.txn.session(session)? else {
+        return Ok(None);
+    };
+    if session.state != SessionState::Committed {
+        return Ok(None);
+    }
+    let Some(snapshot) = cx.txn.snapshot(session.snapshot)? else {
+        return Ok(None);
+    };
+    Ok(Some(JobOutcome {
+        state: if snapshot.partial {
+            JobState::Partial
+        } else {
+            JobState::Succeeded
+        },
+        error_kind: snapshot.partial.then_some(ErrorKind::Partial),
+        error: if snapshot.partial {
+            format!("{} things could not be read", snapshot.stats.unreadable)
+        } else {
+            String::new()
+        },
+        snapshot: Some(snapshot.id),
+        stats: snapshot.stats,
+        limits: None,
+        findings: Vec::new(),
+        test: None,
+        cluster: None,
+    }))
+}
+
+fn find<R: Read>(cx: &Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome<Job> {
+    let Some(job) = cx.txn.job(id)? else {
+        return refuse(ErrorKind::NotFound, format!("there is no job {id}"));
+    };
+    if job.attempt != attempt {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("job {id} is at attempt {}, not {attempt}", job.attempt),
+        );
+    }
+    Ok(job)
+}
+
+fn save<R: Read>(cx: &mut Context<'_, '_, R>, job: Job) -> Outcome {
+    cx.txn.put(keys::job(job.id), &job)?;
+    Ok(Reply::Job(Box::new(job)))
+}
+
+fn end_session<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, reason: &str) -> Outcome<()> {
+    if let Some(session) = job.session
+        && let Some(session) = cx.txn.session(session)?
+        && session.state == SessionState::Open
+    {
+        sessions::end(cx, session, SessionState::Closed, reason)?;
+    }
+    Ok(())
+}
+
+fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutcome, reason: &str) -> Outcome {
+    if job.work == JobWork::Backup {
+        super::snapshots::anomalies::add_finding(cx, &mut outcome)?;
+    }
+    end_session(cx, &job, reason)?;
+    cx.txn.delete(keys::job_active(&job.agent, job.id));
+    if let Some(mut source) = cx.txn.source(&job.source)?
+        && source.active_job == Some(job.id)
+    {
+        source.active_job = None;
+        cx.txn.put(keys::source(&job.source), &source)?;
+    }
+    test_restores::remember(cx, &job, &outcome)?;
+    policies::note_end(cx, &job, &outcome)?;
+    turns::note_end(cx, &job, &outcome)?;
+    job.state = outcome.state;
+    job.finished_at = cx.now;
+    job.outcome = Some(outcome);
+    save(cx, job)
+}

@@ -1,0 +1,92 @@
+//! Archived WAL that no policy wants any more: files go by their names, then pages of which nothing is left.
+
+use super::streams::Contents;
+use crate::{
+    apply::{Context, Outcome, refuse, storage::gc},
+    command::Reply,
+    keys,
+    kv::Read,
+    model::ClosedJournal,
+    query::Queries,
+};
+use holdfast_core::Generation;
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, StreamRange, VaultId};
+
+/// Takes files out of a source's journal.
+pub(super) fn files<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    name: &SourceRef,
+    generation: Generation,
+    files: &[String],
+    history: &[u8; 32],
+) -> Outcome {
+    gc::check_batch(files.len())?;
+    let Some(mut source) = cx.txn.source(name)? else {
+        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+    };
+    // A backup that runs needs what was archived since it began.
+    if source.open_session.is_some() || cx.txn.history_hash(name)? != *history {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("the snapshots of {name} changed after the plan was computed; it will be recomputed"),
+        );
+    }
+    let contents = Contents::of(cx, &source)?;
+    let closed_key = keys::journal_closed(name, generation);
+    let mut closed: Option<ClosedJournal> = cx.txn.record(&closed_key)?;
+    let current = source
+        .journal
+        .as_mut()
+        .filter(|journal| journal.generation() == generation);
+    let Some(journal) = current.or(closed.as_mut().map(|closed| &mut closed.journal)) else {
+        return refuse(ErrorKind::NotFound, format!("source {name} has no journal"));
+    };
+    let mut count = 0;
+    for file in files {
+        let Some(record) = cx.txn.journal_file(name, generation, file)? else {
+            continue;
+        };
+        match StreamRange::from_entry_name(file) {
+            Some(range) if contents == Contents::Ranges => journal.expire(&range),
+            _ => journal.prune(file),
+        }
+        journal.files = journal.files.saturating_sub(1);
+        journal.bytes = journal.bytes.saturating_sub(record.len);
+        cx.txn.delete(keys::journal_file(name, generation, file));
+        count += 1;
+    }
+    match closed {
+        Some(closed) if closed.journal.files == 0 => cx.txn.delete(closed_key),
+        Some(closed) => cx.txn.put(closed_key, &closed)?,
+        None => cx.txn.put(keys::source(name), &source)?,
+    }
+    Ok(Reply::Count(count))
+}
+
+/// Forgets pages. Their names stay noted until their root objects are gone: what is only in the store would count as unknown.
+pub(super) fn pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[SnapshotId]) -> Outcome {
+    gc::check(cx, fence, ids.len())?;
+    let mut count = 0;
+    for id in ids {
+        let Some(page) = cx.txn.journal_page(*id)? else {
+            continue;
+        };
+        cx.txn.delete(keys::journal_page(*id));
+        cx.txn.delete(keys::root_damage(&page.source, *id));
+        crate::apply::storage::replicas::note_forgotten(cx, *id)?;
+        cx.txn.put(keys::root_gone(page.vault, *id), &(page.vault, *id))?;
+        count += 1;
+    }
+    Ok(Reply::Count(count))
+}
+
+pub(super) fn roots_removed<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    roots: &[(VaultId, SnapshotId)],
+) -> Outcome {
+    gc::check_batch(roots.len())?;
+    for (vault, id) in roots {
+        cx.txn.delete(keys::root_gone(*vault, *id));
+    }
+    Ok(Reply::Done)
+}

@@ -1,0 +1,92 @@
+//! A journal begins anew: the old one is closed with all its files, and the source may be bound to another cluster.
+
+use crate::{
+    apply::{Context, Outcome, refuse, sessions},
+    command::Reply,
+    keys,
+    kv::Read,
+    model::{ClosedJournal, Journal, SessionState, Source},
+    query::Queries,
+};
+use holdfast_core::Generation;
+use holdfast_core::{ErrorKind, SourceRef};
+
+pub(super) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
+    let Some(mut source) = cx.txn.source(name)? else {
+        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+    };
+    if source.journal_mode().is_some() {
+        return refuse(
+            ErrorKind::Invalid,
+            format!(
+                "only the journal of a PostgreSQL source can be reset; {name} starts a new stream when it needs one"
+            ),
+        );
+    }
+    if !source.has_journal() {
+        return refuse(
+            ErrorKind::Invalid,
+            format!("source {name} has no journal; only PostgreSQL sources have one"),
+        );
+    }
+    if source.open_session.is_some() {
+        let cancel = source
+            .active_job
+            .map(|job| format!(", or run: holdfastctl job cancel {job}"));
+        let text = format!(
+            "source {name} is being backed up; wait{}",
+            cancel.unwrap_or_default()
+        );
+        return refuse(ErrorKind::Conflict, text);
+    }
+    let Some(next) = source.generation().next() else {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("the journal of {name} has been reset too many times; create a new source"),
+        );
+    };
+    advance(cx, &mut source, next)?;
+    cx.txn.put(keys::source(name), &source)?;
+    Ok(Reply::Count(next.0))
+}
+
+/// Begins that generation, unless the source has reached it. The caller writes the source.
+pub(super) fn advance<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    source: &mut Source,
+    generation: Generation,
+) -> Outcome<()> {
+    if generation <= source.generation() {
+        return Ok(());
+    }
+    let mut new = Journal::unbound(generation);
+    if let Some(mut journal) = source.journal.take() {
+        for id in journal.sessions().collect::<Vec<_>>() {
+            journal.remove_session(id);
+            if let Some(session) = cx
+                .txn
+                .session(id)?
+                .filter(|session| session.state == SessionState::Open)
+            {
+                sessions::end(cx, session, SessionState::Closed, "the journal was reset")?;
+            }
+        }
+        // Spools go on into the new journal.
+        new.tails = std::mem::take(&mut journal.tails);
+        // The tail of a streamed source is retained as long as this record.
+        if journal.files > 0 || source.streaming().is_some() {
+            let key = keys::journal_closed(&source.source, journal.generation());
+            cx.txn.put(
+                key,
+                &ClosedJournal {
+                    journal,
+                    closed_at: cx.now,
+                },
+            )?;
+        }
+    }
+    source.journal = Some(new);
+    source.system_id = None;
+    source.next_sequence = generation.first_snapshot();
+    Ok(())
+}

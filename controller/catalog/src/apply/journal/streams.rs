@@ -1,0 +1,145 @@
+//! The rules of level 2 for journals that contain streams. At level 1, none of them has an effect.
+
+use crate::{
+    apply::{Context, Outcome, refuse, sessions, snapshots},
+    command::{Actor, NewPage, Reply},
+    keys,
+    kv::Read,
+    level,
+    model::{Journal, JournalMode, SessionState, Source, SourceSpec},
+    query::{Queries, groups::GroupQueries as _, ranges::RangeQueries as _},
+};
+use holdfast_core::{ErrorKind, SessionId, StreamRange, is_range_entry, limits};
+
+/// Which files a journal holds, and so how its range entries are recorded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Contents {
+    /// Level 1: every name is a WAL file.
+    Wal,
+    /// WAL files and range entries. Only the WAL files show how far archiving has come.
+    WalAndRanges,
+    /// Only range entries.
+    Ranges,
+}
+
+impl Contents {
+    pub fn of<R: Read>(cx: &Context<'_, '_, R>, source: &Source) -> Outcome<Self> {
+        Ok(if level::in_force(&*cx.txn)? < level::STREAMS {
+            Self::Wal
+        } else if source.spec.is_some() {
+            Self::Ranges
+        } else {
+            Self::WalAndRanges
+        })
+    }
+
+    /// Whether a name denotes a range entry. Two contents of one entry differ only in their record times, which is no conflict.
+    pub fn is_range(self, name: &str) -> bool {
+        self != Self::Wal && is_range_entry(name)
+    }
+
+    /// Whether a new file becomes the journal's `last_file`.
+    pub fn is_progress(self, name: &str) -> bool {
+        self == Self::Ranges || !self.is_range(name)
+    }
+
+    /// Refuses malformed range entries, and WAL in a journal of another kind.
+    pub fn check(self, page: &NewPage) -> Outcome<()> {
+        let mut names = page.files.iter().map(|file| file.name.as_str());
+        let is_invalid = |name: &&str| {
+            (self == Self::Ranges || self.is_range(name)) && StreamRange::from_entry_name(name).is_none()
+        };
+        match names.find(is_invalid) {
+            Some(name) => refuse(ErrorKind::Invalid, format!("{name} is not a valid range entry")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Whether a source has a journal of streams alone.
+pub(super) fn has_stream_journal<R: Read>(cx: &Context<'_, '_, R>, source: &Source) -> Outcome<bool> {
+    Ok(source.has_stream_journal() && Contents::of(cx, source)? == Contents::Ranges)
+}
+
+/// Refuses new settings that do not fit the source's journal or snapshots.
+pub(super) fn check_change<R: Read>(
+    cx: &Context<'_, '_, R>,
+    source: &Source,
+    spec: Option<&SourceSpec>,
+) -> Outcome<()> {
+    let name = &source.source;
+    let why = if has_stream_journal(cx, source)? {
+        let is_same = spec.map(|spec| &spec.kind) == source.spec.as_ref().map(|spec| &spec.kind);
+        (!is_same).then_some("has a journal")
+    } else {
+        // Otherwise the journal would be neither monitored nor pruned, and restores would try to replay it.
+        (spec.is_some() && source.journal.is_some()).then_some("has archived WAL")
+    };
+    let has_backups = || -> Outcome<bool> {
+        Ok(source.active_job.is_some()
+            || cx.txn.group_of(name)?.is_some()
+            || !cx.txn.snapshots_of(name, None, 1)?.items.is_empty())
+    };
+    let is_journal_only = spec.is_some_and(|spec| spec.journal == Some(JournalMode::Only));
+    let why = match why {
+        None if is_journal_only && has_backups()? => Some("has backups or belongs to a group"),
+        why => why,
+    };
+    match why {
+        Some(why) => refuse(
+            ErrorKind::Conflict,
+            format!("source {name} {why}, so its kind cannot change; use another name"),
+        ),
+        None => Ok(()),
+    }
+}
+
+/// Refuses the backup of a source that takes no snapshots.
+pub(super) fn check_backup(source: &Source) -> Outcome<()> {
+    let why = if source.is_deleted() {
+        "was deleted; apply it again to undo that"
+    } else if source.is_journal_only() {
+        "is recorded continuously and has no snapshots, so it needs no backup"
+    } else {
+        return Ok(());
+    };
+    refuse(ErrorKind::Invalid, format!("source {} {why}", source.source))
+}
+
+/// Deletes a source that has streams and no snapshots. It stops being followed at once; its record goes with a later
+/// deletion, after retention and garbage collection have removed its pages. Returns `None` if the record can go now.
+pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<Option<Reply>> {
+    let name = &source.source;
+    if cx.proposal.actor == Actor::System && !source.is_deleted() {
+        return refuse(ErrorKind::Conflict, format!("source {name} was applied again"));
+    }
+    let sessions: Vec<SessionId> = source.journal.iter().flat_map(Journal::sessions).collect();
+    for id in sessions {
+        if let Some(session) = cx
+            .txn
+            .session(id)?
+            .filter(|session| session.state == SessionState::Open)
+        {
+            sessions::end(cx, session, SessionState::Closed, "its source was deleted")?;
+        }
+    }
+    // Ending the sessions has changed the record.
+    let Some(mut source) = cx.txn.source(name)? else {
+        return Ok(None);
+    };
+    let now = snapshots::now(cx)?;
+    let Some(journal) = &mut source.journal else {
+        return Ok(None);
+    };
+    let undo_ms = u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX);
+    // Without a page, the controllers' tail may still hold data.
+    let deleted = *journal.deleted.get_or_insert(now);
+    if now.since(deleted) >= undo_ms && journal.files == 0 && !cx.txn.has_pages(name)? {
+        return Ok(None);
+    }
+    source.changed_at = deleted.date;
+    cx.txn.put(keys::source(name), &source)?;
+    Ok(Some(Reply::Deleted {
+        undo_until: deleted.date.saturating_add(undo_ms),
+    }))
+}

@@ -1,0 +1,375 @@
+//! Cluster membership, tenures, and the bookkeeping of which members hold all data.
+
+use super::sites;
+use crate::{
+    apply::{Context, Outcome, Stop, identity, refuse},
+    command::{Command, Proposal, Reply},
+    error::{Refusal, Result},
+    keys,
+    kv::Read,
+    model::{Member, Peer, Roster, RosterChange, VOTERS_MAX},
+    query::Queries as _,
+    split::SplitChange,
+};
+use holdfast_core::{ErrorKind, Name};
+use holdfast_repo::Root;
+
+/// Most members: all voters, and replacements for the two that may fail.
+const MEMBERS_MAX: usize = VOTERS_MAX + 2;
+/// Most applicants, and most retired keys; the oldest are dropped.
+const REMEMBERED_MAX: usize = 16;
+/// How long leadership stays outside the preferred site after a transfer: time to stop the previous leader.
+const TRANSFER_HOLD_MS: u64 = 10 * 60 * 1000;
+
+/// Refuses the proposal of a deposed leader.
+pub(super) fn check_tenure(txn: &impl Read, proposal: &Proposal) -> Result<Option<Refusal>> {
+    let is_stale = !matches!(
+        proposal.command,
+        Command::Roster(RosterChange::Activate { .. }) | Command::Split(SplitChange::Force { .. })
+    ) && txn
+        .roster()?
+        .is_some_and(|roster| roster.tenure != proposal.replication.tenure);
+    Ok(is_stale.then(|| Refusal::new(ErrorKind::Unavailable, "the leader has changed; try again")))
+}
+
+/// Runs after every accepted command: records who lacks its objects, or refuses it if too few members have them.
+pub(super) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+    let Some(mut roster) = cx.txn.roster()? else {
+        return Ok(());
+    };
+    let Proposal {
+        command, replication, ..
+    } = cx.proposal;
+    if let Some(root) = &replication.root {
+        let recorded = match cx.txn.snapshot(root.id)? {
+            Some(snapshot) => Some(snapshot.root_hash),
+            None => cx.txn.journal_page(root.id)?.map(|page| page.root_hash),
+        };
+        if recorded == Some(Root::hash(&root.bytes)) {
+            cx.txn.put(keys::pending_root(root.id), root)?;
+        }
+        return Ok(());
+    }
+    // A commit without its root was proposed just before the cluster was formed.
+    let is_commit = matches!(
+        command,
+        Command::CommitSnapshot { .. } | Command::AppendJournal { .. }
+    );
+    if is_commit || !command.new_objects().is_empty() {
+        let active = roster.active;
+        let holds = |id| id == active || replication.holders.contains(&id);
+        if !roster.has_min_copies(holds) {
+            return refuse(
+                ErrorKind::Unavailable,
+                "too few in-sync controllers have stored the data; try again",
+            );
+        }
+        for member in roster.members.iter_mut().filter(|member| !holds(member.peer.id)) {
+            member.missed = cx.index;
+        }
+    } else if matches!(
+        command,
+        Command::GcDelete { .. } | Command::ForgetSnapshots { .. } | Command::ForgetPages { .. }
+    ) {
+        roster.deleted_at = cx.index;
+    } else {
+        return Ok(());
+    }
+    Ok(cx.txn.put(vec![keys::ROSTER], &roster)?)
+}
+
+/// Refuses the name of an existing member.
+pub(super) fn check_name_is_free<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<()> {
+    if cx
+        .txn
+        .roster()?
+        .is_some_and(|roster| roster.named(name).is_some())
+    {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "controller {name} is already a member; choose another name, or first run: holdfastctl cluster remove {name}"
+            ),
+        );
+    }
+    Ok(())
+}
+
+/// Records a controller that has used its token, and assigns its node ID.
+pub(super) fn enrol<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, peer: &Peer) -> Outcome<()> {
+    check_name_is_free(cx, name)?;
+    let mut applicants = cx.txn.applicants()?;
+    applicants.last_id = peer.id.max(applicants.last_id.saturating_add(1));
+    applicants.waiting.retain(|(known, _)| known != name);
+    remember(
+        &mut applicants.waiting,
+        (
+            name.clone(),
+            Peer {
+                id: applicants.last_id,
+                ..peer.clone()
+            },
+        ),
+    );
+    Ok(cx.txn.put(vec![keys::APPLICANTS], &applicants)?)
+}
+
+pub(super) fn remember<T>(list: &mut Vec<T>, item: T) {
+    list.push(item);
+    list.drain(..list.len().saturating_sub(REMEMBERED_MAX));
+}
+
+pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange) -> Outcome {
+    let roster = match (cx.txn.roster()?, change) {
+        (Some(mut roster), change) => {
+            update(cx, &mut roster, change)?;
+            roster
+        }
+        (
+            None,
+            RosterChange::Form {
+                name,
+                founder,
+                site,
+                level,
+                time_zone,
+            },
+        ) => {
+            identity::put_address(cx, &founder.address, false)?;
+            Roster {
+                level: *level,
+                time_zone: time_zone.clone(),
+                members: vec![Member {
+                    is_voter: true,
+                    filled: cx.index,
+                    ..learner(name, founder, site, cx.index)
+                }],
+                preferred_site: site.clone(),
+                home_site: site.clone(),
+                return_after: 0,
+                required_copies: None,
+                retired: Vec::new(),
+                active: founder.id,
+                tenure: 0,
+                formed_at: cx.index,
+                changed_at: cx.index,
+                deleted_at: 0,
+            }
+        }
+        (None, _) => return refuse(ErrorKind::Conflict, "this cluster has only one controller"),
+    };
+    cx.txn.put(vec![keys::ROSTER], &roster)?;
+    Ok(Reply::Done)
+}
+
+fn learner(name: &Name, peer: &Peer, site: &Name, index: u64) -> Member {
+    Member {
+        name: name.clone(),
+        peer: peer.clone(),
+        site: site.clone(),
+        is_witness: false,
+        is_voter: false,
+        is_failed: false,
+        missed: index,
+        filled: 0,
+    }
+}
+
+fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &RosterChange) -> Outcome<()> {
+    match change {
+        RosterChange::Form { .. } => {}
+        RosterChange::Upgrade { level } => roster.level = roster.level.max(*level),
+        RosterChange::TransferLeader { .. } => roster.return_after = cx.now.saturating_add(TRANSFER_HOLD_MS),
+        RosterChange::SetAddresses { members } => set_addresses(cx, roster, members)?,
+        RosterChange::Sites(change) => sites::change(roster, change)?,
+        RosterChange::Add {
+            name,
+            site,
+            is_witness,
+        } => add(cx, roster, name, site, *is_witness)?,
+        RosterChange::Promote { ids } => {
+            for id in roster.promotable(|id| ids.contains(&id)) {
+                follower(roster, id)?.is_voter = true;
+            }
+        }
+        RosterChange::Remove {
+            name,
+            allow_fewer_copies,
+        } => {
+            let peer = check_removal(roster, name, *allow_fewer_copies)
+                .map_err(Stop::Refused)?
+                .clone();
+            identity::put_address(cx, &peer.address, true)?;
+            roster.members.retain(|member| member.peer != peer);
+            remember(&mut roster.retired, peer.key);
+            roster.changed_at = cx.index;
+        }
+        RosterChange::Activate { id } => {
+            if !roster.is_in_sync(*id) || !roster.voters().contains(id) {
+                return refuse(ErrorKind::Conflict, format!("node {id} is not an in-sync voter"));
+            }
+            (roster.active, roster.tenure) = (*id, cx.index);
+            announce_active_first(cx, roster)?;
+        }
+        RosterChange::Filled { id, index } => {
+            let member = follower(roster, *id)?;
+            member.filled = member.filled.max(cx.index.min(*index));
+        }
+        RosterChange::Missed { id } => follower(roster, *id)?.missed = cx.index,
+        RosterChange::Fail { id } => {
+            let member = follower(roster, *id)?;
+            member.is_failed = true;
+            let key = member.peer.key.clone();
+            remember(&mut roster.retired, key);
+            roster.changed_at = cx.index;
+        }
+        RosterChange::RootStored { id, .. } => cx.txn.delete(keys::pending_root(*id)),
+    }
+    Ok(())
+}
+
+/// Clients try addresses in order, so this spares them the relay.
+fn announce_active_first<R: Read>(cx: &mut Context<'_, '_, R>, roster: &Roster) -> Outcome<()> {
+    if let (Some(mut meta), Some(active)) = (cx.txn.meta()?, roster.member(roster.active)) {
+        meta.addresses
+            .sort_by_key(|address| *address != active.peer.address);
+        cx.txn.put(vec![keys::META], &meta)?;
+    }
+    Ok(())
+}
+
+/// Any member except the active one, which always stays in sync.
+fn follower(roster: &mut Roster, id: u64) -> Outcome<&mut Member> {
+    match roster.members.iter_mut().find(|member| member.peer.id == id) {
+        Some(member) if id != roster.active => Ok(member),
+        _ => refuse(ErrorKind::Conflict, format!("node {id} is not a follower")),
+    }
+}
+
+fn add<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    roster: &mut Roster,
+    name: &Name,
+    site: &Name,
+    is_witness: bool,
+) -> Outcome<()> {
+    check_name_is_free(cx, name)?;
+    let mut applicants = cx.txn.applicants()?;
+    let Some(peer) = applicants.named(name) else {
+        return refuse(ErrorKind::NotFound, format!("controller {name} has not joined"));
+    };
+    if roster.members.len() >= MEMBERS_MAX {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("a cluster has at most {MEMBERS_MAX} members; remove one first"),
+        );
+    }
+    let clashes = |other: &&Member| other.peer.address == peer.address || other.peer.key == peer.key;
+    if let Some(Member { name: other, .. }) = roster.members.iter().find(clashes) {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "member {other} has the same address or key; first run: holdfastctl cluster remove {other}"
+            ),
+        );
+    }
+    if !is_witness {
+        identity::put_address(cx, &peer.address, false)?;
+        announce_active_first(cx, roster)?;
+    } else if let Some(Member { name: other, .. }) = roster.members.iter().find(|member| member.is_witness) {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("a cluster has at most one witness; first run: holdfastctl cluster remove {other}"),
+        );
+    }
+    roster.members.push(Member {
+        is_witness,
+        ..learner(name, peer, site, cx.index)
+    });
+    roster.changed_at = cx.index;
+    applicants.waiting.retain(|(known, _)| known != name);
+    Ok(cx.txn.put(vec![keys::APPLICANTS], &applicants)?)
+}
+
+fn set_addresses<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    roster: &mut Roster,
+    changes: &[(Name, String)],
+) -> Outcome<()> {
+    let mut advertised = Vec::new();
+    for (name, address) in changes {
+        let Some(member) = roster.members.iter_mut().find(|member| member.name == *name) else {
+            return refuse(ErrorKind::NotFound, format!("there is no member {name}"));
+        };
+        let old = std::mem::replace(&mut member.peer.address, address.clone());
+        if !member.is_witness {
+            identity::put_address(cx, &old, true)?;
+            advertised.push(address);
+        }
+    }
+    for (name, address) in changes {
+        let clashes = |other: &&Member| other.name != *name && other.peer.address == *address;
+        if let Some(Member { name: other, .. }) = roster.members.iter().find(clashes) {
+            return refuse(
+                ErrorKind::Conflict,
+                format!("member {other} has the address {address}; change it in the same command"),
+            );
+        }
+    }
+    for address in advertised {
+        identity::put_address(cx, address, false)?;
+    }
+    roster.changed_at = cx.index;
+    announce_active_first(cx, roster)
+}
+
+/// The member to remove, or why it must stay.
+pub(crate) fn check_removal<'r>(
+    roster: &'r Roster,
+    name: &Name,
+    allow_fewer_copies: bool,
+) -> Result<&'r Peer, Refusal> {
+    let Some(member) = roster.named(name) else {
+        return Err(Refusal::new(
+            ErrorKind::NotFound,
+            format!("there is no member {name}"),
+        ));
+    };
+    let text = if member.peer.id == roster.active {
+        format!("{name} is the leader; first run: holdfastctl cluster transfer-leader")
+    } else if member.is_voter && !allow_fewer_copies && !roster.has_min_copies(|id| id != member.peer.id) {
+        format!(
+            "removing {name} would leave fewer than {} complete copies of the data; add a member or wait until the others are \
+             in sync, or accept this with --allow-fewer-copies",
+            roster.min_copies()
+        )
+    } else {
+        return Ok(&member.peer);
+    };
+    Err(Refusal::new(ErrorKind::Conflict, text))
+}
+
+/// Action and object for the audit log.
+pub(super) fn describe(change: &RosterChange) -> (&'static str, String) {
+    match change {
+        RosterChange::Form { name, .. } => ("cluster.form", name.to_string()),
+        RosterChange::Upgrade { level } => ("cluster.upgrade", format!("level {level}")),
+        RosterChange::Add { name, .. } => ("member.add", name.to_string()),
+        RosterChange::Sites(change) => sites::describe(change),
+        RosterChange::SetAddresses { members } => {
+            let changes: Vec<String> = members
+                .iter()
+                .map(|(name, address)| format!("{name}={address}"))
+                .collect();
+            ("member.set-address", changes.join(", "))
+        }
+        RosterChange::Remove { name, .. } => ("member.remove", name.to_string()),
+        RosterChange::TransferLeader { name } => ("leader.transfer", name.to_string()),
+        RosterChange::Activate { id } => ("leader.activate", format!("node {id}")),
+        RosterChange::Fail { id } => ("member.fail", format!("node {id}")),
+        RosterChange::Promote { .. }
+        | RosterChange::Filled { .. }
+        | RosterChange::Missed { .. }
+        | RosterChange::RootStored { .. } => ("member.note", String::new()),
+    }
+}

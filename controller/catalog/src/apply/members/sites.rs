@@ -1,0 +1,72 @@
+//! The members' sites, the preferred site, and the number of copies that a write requires.
+
+use crate::{
+    apply::{Outcome, refuse},
+    model::{Roster, SiteChange},
+};
+use holdfast_core::{ErrorKind, Name};
+
+pub(super) fn change(roster: &mut Roster, change: &SiteChange) -> Outcome<()> {
+    match change {
+        SiteChange::Assign { name, site } => assign(roster, name, site),
+        SiteChange::Prefer { site } => {
+            prefer(roster, site)?;
+            roster.home_site = site.clone();
+            Ok(())
+        }
+        SiteChange::FailOver { site } => prefer(roster, site),
+        SiteChange::MinCopies { copies } => {
+            let (least, most) = (roster.default_copies(), roster.data_voters());
+            if copies.is_some_and(|copies| !(least..=most).contains(&copies)) {
+                return refuse(
+                    ErrorKind::Invalid,
+                    format!(
+                        "with the current voters, the number of copies must be between {least} and {most}"
+                    ),
+                );
+            }
+            roster.required_copies = *copies;
+            Ok(())
+        }
+    }
+}
+
+fn assign(roster: &mut Roster, name: &Name, site: &Name) -> Outcome<()> {
+    let Some(member) = roster.members.iter_mut().find(|member| member.name == *name) else {
+        return refuse(ErrorKind::NotFound, format!("there is no member {name}"));
+    };
+    let previous = std::mem::replace(&mut member.site, site.clone());
+    // Moving the last store of a site renames the site.
+    if !member.is_witness && !roster.has_store_at(&previous) {
+        for role in [&mut roster.preferred_site, &mut roster.home_site] {
+            if *role == previous {
+                *role = site.clone();
+            }
+        }
+    }
+    Ok(())
+}
+
+fn prefer(roster: &mut Roster, site: &Name) -> Outcome<()> {
+    if !roster.has_store_at(site) {
+        return refuse(
+            ErrorKind::NotFound,
+            format!("site {site} has no controller with a store; see `holdfastctl site list`"),
+        );
+    }
+    (roster.preferred_site, roster.return_after) = (site.clone(), 0);
+    Ok(())
+}
+
+/// Action and object for the audit log.
+pub(super) fn describe(change: &SiteChange) -> (&'static str, String) {
+    match change {
+        SiteChange::Assign { name, site } => ("site.assign", format!("{name} to {site}")),
+        SiteChange::Prefer { site } => ("site.prefer", site.to_string()),
+        SiteChange::FailOver { site } => ("site.failover", site.to_string()),
+        SiteChange::MinCopies { copies } => (
+            "site.min-copies",
+            copies.map_or_else(|| "auto".into(), |copies| copies.to_string()),
+        ),
+    }
+}

@@ -1,0 +1,378 @@
+//! Recovery plans and their runs. The entry that starts a step also creates its jobs, so a failover can neither lose nor
+//! duplicate them.
+
+mod drills;
+
+use super::{Context, Outcome, jobs, refuse};
+use crate::{
+    access::{AccessQueries as _, Operation},
+    command::Reply,
+    drills::{REPORTS_KEPT, records_prefix},
+    error::Result,
+    keys,
+    kv::Read,
+    query::Queries,
+    recovery::{
+        NewJob, PlanRecord, RecoveryChange, RecoveryQueries as _, RunHead, active_key, history_key, plan_key,
+        run_key,
+    },
+};
+use holdfast_core::{ErrorKind, JobId, Name};
+use holdfast_recovery::{Decision, Run, RunId, RunKind, StepState};
+use serde_json::{Value, json};
+
+/// Most plans. `status` reads all of them.
+const PLANS_MAX: usize = 100;
+/// How many real runs, and how many drills, are retained for each plan.
+const RUNS_KEPT: usize = 24;
+/// The same for checks and dry runs.
+const CHECKS_KEPT: usize = 8;
+/// Most checks, and most dry runs, that one plan has in progress.
+const CHECKS_ACTIVE_MAX: usize = 4;
+
+pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RecoveryChange) -> Outcome {
+    match change {
+        RecoveryChange::Put { name, document } => put(cx, name, document),
+        RecoveryChange::Delete { name } => delete(cx, name),
+        RecoveryChange::Start(run) => start(cx, Run::clone(run)),
+        RecoveryChange::Decide { run, decision } => decide(cx, *run, decision),
+        RecoveryChange::Update { run, create, cancel } => update(cx, run, create, cancel),
+    }
+}
+
+/// The action and object of a change in the audit log.
+pub(super) fn describe(change: &RecoveryChange) -> (&'static str, String) {
+    match change {
+        RecoveryChange::Put { name, .. } => ("plan.put", name.to_string()),
+        RecoveryChange::Delete { name } => ("plan.delete", name.to_string()),
+        RecoveryChange::Start(run) => {
+            let action = match run.kind {
+                RunKind::Real => "plan.run",
+                RunKind::Drill => "plan.drill",
+                RunKind::DryRun | RunKind::Check => "plan.check",
+            };
+            let forced = if run.force { ", forced" } else { "" };
+            (action, format!("{} ({}{forced})", run.plan.name, run.id))
+        }
+        RecoveryChange::Decide { run, decision } => {
+            let options = serde_json::to_string(decision).unwrap_or_default();
+            (action_of(decision), format!("{run} {options}"))
+        }
+        RecoveryChange::Update { run, create, .. } => {
+            let is_new = |id: &JobId| create.iter().any(|job| job.id == *id);
+            match run.steps.iter().find(|step| step.jobs.iter().any(is_new)) {
+                Some(step) => (
+                    "plan.step",
+                    format!("{} ({}): {}", run.plan.name, run.id, step.task.name),
+                ),
+                None => (
+                    "plan.end",
+                    format!("{} ({}): {}", run.plan.name, run.id, run.state.as_str()),
+                ),
+            }
+        }
+    }
+}
+
+/// Whether a change by the controller is audited: the steps that agents execute for a real run, and its end.
+pub(super) fn is_audited(change: &RecoveryChange, reply: &Reply) -> bool {
+    match (change, reply) {
+        (RecoveryChange::Update { run, create, .. }, Reply::Put { changed: true, .. }) => {
+            run.kind == RunKind::Real && !(create.is_empty() && run.state.is_active())
+        }
+        _ => false,
+    }
+}
+
+/// What a second person must approve. A run's jobs are created by the controller, so they are approved here or never.
+pub(super) fn sensitive(view: &impl Queries, change: &RecoveryChange) -> Result<Option<Operation>> {
+    let parsed = |document: &str| serde_json::from_str::<Value>(document).unwrap_or_default();
+    let (action, object, details) = match change {
+        // Also for a new plan, because its drills run without a request.
+        RecoveryChange::Put { name, document } => {
+            if view
+                .recovery_plan(name)?
+                .is_some_and(|old| old.document == *document)
+            {
+                return Ok(None);
+            }
+            ("plan.put", name.to_string(), json!({"plan": parsed(document)}))
+        }
+        RecoveryChange::Delete { name } => ("plan.delete", name.to_string(), json!({})),
+        RecoveryChange::Start(run) if run.kind == RunKind::Real => {
+            let skipped = run.steps.iter().filter(|step| step.state == StepState::Skipped);
+            let skip: Vec<&str> = skipped.map(|step| step.task.name.as_str()).collect();
+            let at = run
+                .at
+                .and_then(|at| jiff::Timestamp::from_millisecond(i64::try_from(at).ok()?).ok());
+            let at = at.map(|at| at.to_string());
+            let details = json!({"at": at, "skip": skip, "force": run.force, "plan": run.plan});
+            ("plan.run", run.plan.name.to_string(), details)
+        }
+        RecoveryChange::Decide {
+            run,
+            decision: decision @ (Decision::Resume { .. } | Decision::Undo),
+        } => {
+            let Some(run) = view.recovery_run(*run)? else {
+                return Ok(None);
+            };
+            // The revision ties the approval to the state that the approver could inspect.
+            let details = json!({"decision": decision, "revision": run.revision, "plan": run.plan});
+            (
+                action_of(decision),
+                format!("{} ({})", run.plan.name, run.id),
+                details,
+            )
+        }
+        RecoveryChange::Start(_) | RecoveryChange::Decide { .. } | RecoveryChange::Update { .. } => {
+            return Ok(None);
+        }
+    };
+    Ok(Some(Operation {
+        action: action.into(),
+        object,
+        details: details.to_string(),
+    }))
+}
+
+fn action_of(decision: &Decision) -> &'static str {
+    match decision {
+        Decision::Stop { .. } => "plan.stop",
+        Decision::Resume { .. } => "plan.resume",
+        Decision::Undo => "plan.undo",
+        Decision::Approve { .. } => "plan.approve",
+    }
+}
+
+fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, document: &str) -> Outcome {
+    let old = cx.txn.recovery_plan(name)?;
+    if old.is_none() && cx.txn.recovery_plans()?.len() >= PLANS_MAX {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("the limit of {PLANS_MAX} recovery plans has been reached; delete unused ones"),
+        );
+    }
+    let changed = old.as_ref().is_none_or(|old| old.document != document);
+    if changed {
+        let record = PlanRecord {
+            name: name.clone(),
+            document: document.into(),
+            changed_at: cx.now,
+        };
+        cx.txn.put(plan_key(name), &record)?;
+    }
+    Ok(Reply::Put {
+        created: old.is_none(),
+        changed,
+    })
+}
+
+fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
+    require_plan(cx, name)?;
+    for head in cx.txn.recovery_runs(name)? {
+        if !head.state.is_over() {
+            if matches!(head.kind, RunKind::Real | RunKind::Drill) {
+                return unfinished(name, &head);
+            }
+            let steps = find(cx, head.id)?.steps;
+            let ids: Vec<JobId> = steps.into_iter().flat_map(|step| step.jobs).collect();
+            cancel_jobs(cx, &ids)?;
+        }
+        remove(cx, name, &head);
+    }
+    for (key, _) in cx.txn.page(&records_prefix(name), None, REPORTS_KEPT)? {
+        cx.txn.delete(key);
+    }
+    cx.txn.delete(plan_key(name));
+    Ok(Reply::Done)
+}
+
+pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outcome {
+    let name = run.plan.name.clone();
+    require_plan(cx, &name)?;
+    let (active_max, kept) = match run.kind {
+        RunKind::Real | RunKind::Drill => (1, RUNS_KEPT),
+        RunKind::DryRun | RunKind::Check => (CHECKS_ACTIVE_MAX, CHECKS_KEPT),
+    };
+    let mut heads = cx.txn.recovery_runs(&name)?;
+    heads.retain(|head| head.kind == run.kind);
+    if let Some(head) = heads
+        .iter()
+        .filter(|head| !head.state.is_over())
+        .nth(active_max - 1)
+    {
+        return unfinished(&name, head);
+    }
+    if cx.txn.recovery_run(run.id)?.is_some() {
+        return refuse(ErrorKind::Conflict, format!("run {} already exists", run.id));
+    }
+    for head in heads.iter().skip(kept - 1).filter(|head| head.state.is_over()) {
+        remove(cx, &name, head);
+    }
+    let actor = &cx.proposal.actor;
+    (run.requested_by, run.person) = (actor.to_string(), cx.txn.person(actor)?.to_string());
+    (run.number, run.started_at) = (cx.index, cx.now);
+    save(cx, run)
+}
+
+fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: RunId, decision: &Decision) -> Outcome {
+    let (mut run, actor) = (find(cx, id)?, &cx.proposal.actor);
+    if let Err(why) = run.decide(decision, &actor.to_string(), cx.now) {
+        return refuse(ErrorKind::Conflict, why);
+    }
+    match decision {
+        Decision::Undo => {
+            let heads = cx.txn.recovery_runs(&run.plan.name)?;
+            let newest = heads.iter().find(|head| head.kind == RunKind::Real);
+            if let Some(newer) = newest.filter(|head| head.id != id) {
+                let text = format!(
+                    "run {id} cannot be undone, because run {} started after it",
+                    newer.id
+                );
+                return refuse(ErrorKind::Conflict, text);
+            }
+        }
+        Decision::Approve { .. }
+            if cx.txn.requires_approval()? && cx.txn.person(actor)?.to_string() == run.person =>
+        {
+            return refuse(
+                ErrorKind::Denied,
+                "two-person approval is enabled, so you cannot approve a step of a run that you started; ask \
+                 another operator or administrator",
+            );
+        }
+        _ => {}
+    }
+    save(cx, run)
+}
+
+fn update<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run, create: &[NewJob], cancel: &[JobId]) -> Outcome {
+    let changed = cx
+        .txn
+        .recovery_run(run.id)?
+        .is_some_and(|stored| stored.revision == run.revision);
+    if changed {
+        cancel_jobs(cx, cancel)?;
+        for new in create {
+            if let Reply::Job(mut job) = jobs::create(cx, new.id, &new.work, &new.source, &new.agent)? {
+                job.requested_by = format!("plan/{}", run.plan.name);
+                cx.txn.put(keys::job(job.id), &job)?;
+            }
+        }
+        save(cx, run.clone())?;
+    }
+    Ok(Reply::Put {
+        created: false,
+        changed,
+    })
+}
+
+/// Keeps unfinished real runs from repeating what the other side of a forced failover may have done.
+pub(super) fn mark_diverged<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+    for plan in cx.txn.recovery_plans()? {
+        for head in cx.txn.recovery_runs(&plan.name)? {
+            if head.kind != RunKind::Real || head.state.is_over() {
+                continue;
+            }
+            let (mut run, mut in_progress) = (find(cx, head.id)?, Vec::new());
+            for (index, step) in run.steps.iter().enumerate() {
+                if step.state != StepState::Running || step.task.operation.is_repeatable() {
+                    continue;
+                }
+                let mut has_started = false;
+                for id in &step.jobs {
+                    has_started |= cx.txn.job(*id)?.is_some_and(|job| job.started_at != 0);
+                }
+                if has_started {
+                    in_progress.push(index);
+                } else {
+                    cancel_jobs(cx, &step.jobs)?;
+                }
+            }
+            run.mark_diverged(&in_progress, cx.now);
+            save(cx, run)?;
+        }
+    }
+    Ok(())
+}
+
+/// A job that has finished in the meantime keeps its outcome.
+fn cancel_jobs<R: Read>(cx: &mut Context<'_, '_, R>, ids: &[JobId]) -> Outcome<()> {
+    for id in ids {
+        if cx.txn.job(*id)?.is_some_and(|job| !job.state.is_over()) {
+            jobs::cancel(cx, *id)?;
+        }
+    }
+    Ok(())
+}
+
+fn save<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outcome {
+    run.revision = run.revision.saturating_add(1);
+    let Run {
+        id,
+        number,
+        kind,
+        state,
+        started_at,
+        ..
+    } = run;
+    let head = RunHead {
+        id,
+        number,
+        kind,
+        state,
+        started_at,
+    };
+    cx.txn.put(history_key(&run.plan.name, number), &head)?;
+    if state.is_active() {
+        cx.txn.put(active_key(id), &id)?;
+    } else {
+        cx.txn.delete(active_key(id));
+    }
+    cx.txn.put(run_key(id), &run)?;
+    Ok(Reply::RecoveryRun(id))
+}
+
+fn remove<R: Read>(cx: &mut Context<'_, '_, R>, plan: &Name, head: &RunHead) {
+    cx.txn.delete(history_key(plan, head.number));
+    cx.txn.delete(active_key(head.id));
+    cx.txn.delete(run_key(head.id));
+}
+
+fn find<R: Read>(cx: &Context<'_, '_, R>, id: RunId) -> Outcome<Run> {
+    match cx.txn.recovery_run(id)? {
+        Some(run) => Ok(run),
+        None => refuse(
+            ErrorKind::NotFound,
+            format!("there is no run {id}; see `holdfastctl plan runs`"),
+        ),
+    }
+}
+
+fn require_plan<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<()> {
+    match cx.txn.recovery_plan(name)? {
+        Some(_) => Ok(()),
+        None => refuse(
+            ErrorKind::NotFound,
+            format!("there is no plan {name}; see `holdfastctl get plans`"),
+        ),
+    }
+}
+
+fn unfinished(plan: &Name, head: &RunHead) -> Outcome {
+    let id = head.id;
+    let advice = if head.state.is_active() {
+        "wait for it"
+    } else {
+        "resume or undo it"
+    };
+    refuse(
+        ErrorKind::Conflict,
+        format!(
+            "plan {plan} has the unfinished run {id} ({}, {}); {advice}, or end it with `holdfastctl plan stop {id} \
+             --abandon`",
+            head.kind.as_str(),
+            head.state.as_str()
+        ),
+    )
+}

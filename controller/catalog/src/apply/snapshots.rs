@@ -1,0 +1,349 @@
+//! Snapshots: made visible by one entry or not at all; deleted softly.
+
+mod anomalies;
+mod shortfalls;
+
+use super::{Context, Outcome, policies, refuse, sessions, storage::gc};
+use crate::{
+    command::{Actor, NewSnapshot, Reply},
+    keys,
+    kv::Read,
+    model::{Now, RunStats, Session, SessionState, Snapshot, SnapshotState, Source},
+    query::{Queries, groups::GroupQueries as _},
+};
+use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, UnixMillis, limits};
+
+/// Longest reason of a hold, in characters.
+const HOLD_MAX: usize = 500;
+
+pub(super) fn commit<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: SessionId,
+    fence: u64,
+    as_of_index: u64,
+    new: &NewSnapshot,
+) -> Outcome {
+    // The answer may have been lost: the same root again is the same commit.
+    if let Some(session) = cx.txn.session(id)?
+        && session.state == SessionState::Committed
+        && session.fence == fence
+        && let Some(snapshot) = cx.txn.snapshot(session.snapshot)?
+        && snapshot.root_hash == new.root_hash
+    {
+        return repeat_commit(cx, &session, snapshot, new);
+    }
+    let session = sessions::find_open(cx, id, fence)?;
+    if session.is_journal {
+        return refuse(
+            ErrorKind::Invalid,
+            format!("session {id} is a journal session, not a backup session"),
+        );
+    }
+    if as_of_index > cx.index {
+        return refuse(
+            ErrorKind::Invalid,
+            "the index of the commit check must not be later than that of the commit",
+        );
+    }
+    if cx.txn.vault_use(session.vault)?.last_loss_index > as_of_index {
+        return refuse(
+            ErrorKind::Conflict,
+            "packs of this vault were deleted or found damaged since the commit check; check again",
+        );
+    }
+    if new.root_len == 0 || new.root_len > limits::ROOT_MAX as u64 {
+        return refuse(
+            ErrorKind::Invalid,
+            format!("a root object must not exceed {} bytes", limits::ROOT_MAX),
+        );
+    }
+    let Some(mut source) = cx.txn.source(&session.source)? else {
+        return refuse(
+            ErrorKind::NotFound,
+            format!("source {} no longer exists", session.source),
+        );
+    };
+    let job = cx.txn.job(session.job)?;
+    let by_agent = Actor::Agent(session.agent.clone()).to_string();
+    let mut snapshot = Snapshot {
+        id: session.snapshot,
+        source: session.source.clone(),
+        vault: session.vault,
+        sequence: session.sequence,
+        root_hash: new.root_hash,
+        root_len: new.root_len,
+        prev_root_hash: new.prev_root_hash,
+        started_at: session.opened_at,
+        finished_at: cx.now,
+        stats: new.stats,
+        partial: new.partial,
+        state: SnapshotState::Visible,
+        deleted_at: 0,
+        undo_until: 0,
+        hold: String::new(),
+        hold_until: 0,
+        held_at: None,
+        is_brought_back: false,
+        policy: job.as_ref().and_then(policies::of_job),
+        is_on_change: job.is_some_and(|job| job.requested_by == by_agent),
+        finished_counted: cx.txn.counted_time()?,
+        committed_index: cx.index,
+        deleted_counted: 0,
+        job: session.job,
+        problems: new
+            .problems
+            .iter()
+            .take(limits::LISTED_PROBLEMS_MAX)
+            .cloned()
+            .collect(),
+        left_out: listed(&new.left_out),
+        unused_excludes: listed(&new.unused_excludes),
+        wal: new.wal.clone(),
+        position: new.position,
+        last_test: None,
+        anomaly: None,
+        is_assessed: false,
+    };
+    anomalies::assess(cx, &mut snapshot, new.comparison.as_deref())?;
+    shortfalls::count_files(cx, &session, &new.file_counts)?;
+    source.latest = Some(snapshot.id);
+    source.latest_at = cx.now;
+    source.snapshots += 1;
+    cx.txn.put(keys::source(&session.source), &source)?;
+    cx.txn.put(keys::snapshot(snapshot.id), &snapshot)?;
+    cx.txn.put(
+        keys::snapshot_by_source(&snapshot.source, snapshot.sequence),
+        &snapshot.id,
+    )?;
+    sessions::end(cx, session, SessionState::Committed, "its snapshot is visible")?;
+    Ok(Reply::Snapshot(Box::new(snapshot)))
+}
+
+/// Handles the commit of a snapshot that is already visible.
+fn repeat_commit<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    session: &Session,
+    snapshot: Snapshot,
+    new: &NewSnapshot,
+) -> Outcome {
+    if snapshot.stats != RunStats::default() {
+        return Ok(Reply::Snapshot(Box::new(snapshot)));
+    }
+    // It was taken back from the store before its agent could say more of it.
+    let mut told = Snapshot {
+        stats: new.stats,
+        problems: new
+            .problems
+            .iter()
+            .take(limits::LISTED_PROBLEMS_MAX)
+            .cloned()
+            .collect(),
+        left_out: listed(&new.left_out),
+        unused_excludes: listed(&new.unused_excludes),
+        position: new.position,
+        ..snapshot
+    };
+    shortfalls::count_files(cx, session, &new.file_counts)?;
+    anomalies::assess(cx, &mut told, new.comparison.as_deref())?;
+    cx.txn.put(keys::snapshot(told.id), &told)?;
+    Ok(Reply::Snapshot(Box::new(told)))
+}
+
+/// The first of what a run leaves out.
+fn listed<T: Clone>(all: &[T]) -> Vec<T> {
+    all.iter().take(limits::LISTED_LEFT_OUT_MAX).cloned().collect()
+}
+
+pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId, undo_ms: u64) -> Outcome {
+    let snapshot = find(cx, id)?;
+    check_hold(cx, &snapshot)?;
+    if snapshot.state == SnapshotState::Deleted {
+        return Ok(Reply::Deleted {
+            undo_until: snapshot.undo_until,
+        });
+    }
+    let source = snapshot.source.clone();
+    let undo_until = hide(cx, snapshot, undo_ms)?;
+    refresh_latest(cx, &source)?;
+    Ok(Reply::Deleted { undo_until })
+}
+
+/// Now by both clocks.
+pub(super) fn now<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<Now> {
+    Ok(Now {
+        date: cx.now,
+        counted: cx.txn.counted_time()?,
+    })
+}
+
+/// Refused while somebody wants the snapshot to stay.
+pub(super) fn check_hold<R: Read>(cx: &Context<'_, '_, R>, snapshot: &Snapshot) -> Outcome<()> {
+    if snapshot.is_held(now(cx)?) {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "snapshot {0} is held: {1}; release it first: holdfastctl snapshot release {0}",
+                snapshot.id, snapshot.hold
+            ),
+        );
+    }
+    Ok(())
+}
+
+fn hide<R: Read>(cx: &mut Context<'_, '_, R>, mut snapshot: Snapshot, undo_ms: u64) -> Outcome<u64> {
+    snapshot.state = SnapshotState::Deleted;
+    snapshot.deleted_at = cx.now;
+    snapshot.deleted_counted = cx.txn.counted_time()?;
+    snapshot.undo_until = cx.now.saturating_add(undo_ms);
+    cx.txn.put(keys::snapshot(snapshot.id), &snapshot)?;
+    Ok(snapshot.undo_until)
+}
+
+pub(super) fn delete_by_policy<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    source: &SourceRef,
+    ids: &[SnapshotId],
+    history: &[u8; 32],
+    undo_ms: u64,
+) -> Outcome {
+    gc::check_batch(ids.len())?;
+    if cx.txn.history_hash(source)? != *history {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("the snapshots of {source} changed after the plan was computed; it will be recomputed"),
+        );
+    }
+    let mut was_whole = false;
+    for id in ids {
+        let snapshot = find(cx, *id)?;
+        check_hold(cx, &snapshot)?;
+        was_whole |= !snapshot.partial;
+        if let Some(run) = cx.txn.run_of_snapshot(*id)?.filter(|run| !run.is_expired) {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "snapshot {id} belongs to run {} of group {}",
+                    run.number, run.group
+                ),
+            );
+        }
+        if snapshot.source != *source || snapshot.state != SnapshotState::Visible {
+            return refuse(
+                ErrorKind::Invalid,
+                format!("snapshot {id} does not belong to {source}"),
+            );
+        }
+        hide(cx, snapshot, undo_ms)?;
+    }
+    refresh_latest(cx, source)?;
+    let now = now(cx)?;
+    let has_expired = cx.txn.retirement(source)?.is_some_and(|kept| kept.is_over(now));
+    if !ids.is_empty() && !has_expired && !has_left(cx, source, was_whole)? {
+        return refuse(
+            ErrorKind::Internal,
+            format!("retention never deletes the last complete snapshot of {source}"),
+        );
+    }
+    Ok(Reply::Count(ids.len() as u64))
+}
+
+/// Whether there is a snapshot that can be restored, or a whole one.
+fn has_left<R: Read>(cx: &Context<'_, '_, R>, source: &SourceRef, whole: bool) -> Outcome<bool> {
+    let mut after = None;
+    loop {
+        let page = cx.txn.snapshots_of(source, after.as_deref(), 256)?;
+        let mut visible = page.items.iter().filter(|s| s.state == SnapshotState::Visible);
+        if visible.any(|snapshot| !whole || !snapshot.partial) {
+            return Ok(true);
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(false);
+        }
+    }
+}
+
+pub(super) fn hold<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: SnapshotId,
+    reason: &str,
+    until: UnixMillis,
+) -> Outcome {
+    let mut snapshot = find(cx, id)?;
+    if snapshot.state == SnapshotState::Deleted && !reason.is_empty() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("snapshot {id} is deleted; undelete it first: holdfastctl snapshot undelete {id}"),
+        );
+    }
+    if until != 0 && until <= cx.now {
+        return refuse(ErrorKind::Invalid, "the hold would expire in the past");
+    }
+    snapshot.hold = reason.chars().take(HOLD_MAX).collect();
+    snapshot.hold_until = if reason.is_empty() { 0 } else { until };
+    snapshot.held_at = (snapshot.hold_until != 0).then_some(now(cx)?);
+    cx.txn.put(keys::snapshot(id), &snapshot)?;
+    Ok(Reply::Snapshot(Box::new(snapshot)))
+}
+
+pub(super) fn undelete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome {
+    let mut snapshot = find(cx, id)?;
+    // As long as gc has not forgotten it, all its content is there, even past the promised time; but a gc that
+    // runs now may have it on its list.
+    if cx.txn.gc_run()?.is_some_and(|run| !run.is_beside) {
+        return refuse(
+            ErrorKind::Unavailable,
+            "garbage collection is running; try again when it has finished",
+        );
+    }
+    if snapshot.state == SnapshotState::Deleted {
+        snapshot.state = SnapshotState::Visible;
+        snapshot.deleted_at = 0;
+        snapshot.deleted_counted = 0;
+        snapshot.undo_until = 0;
+        snapshot.is_brought_back = true;
+        cx.txn.put(keys::snapshot(id), &snapshot)?;
+        refresh_latest(cx, &snapshot.source)?;
+    }
+    Ok(Reply::Snapshot(Box::new(snapshot)))
+}
+
+/// Recounts what a source says of its snapshots.
+pub(super) fn refresh_latest<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome<()> {
+    let Some(source) = cx.txn.source(name)? else {
+        return Ok(());
+    };
+    let mut latest: Option<Snapshot> = None;
+    let mut count = 0;
+    let mut after = None;
+    loop {
+        let page = cx.txn.snapshots_of(name, after.as_deref(), 256)?;
+        for snapshot in page
+            .items
+            .into_iter()
+            .filter(|s| s.state == SnapshotState::Visible)
+        {
+            count += 1;
+            latest.get_or_insert(snapshot);
+        }
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    let source = Source {
+        latest: latest.as_ref().map(|s| s.id),
+        latest_at: latest.as_ref().map_or(0, |s| s.finished_at),
+        snapshots: count,
+        ..source
+    };
+    cx.txn.put(keys::source(name), &source)?;
+    Ok(())
+}
+
+fn find<R: Read>(cx: &Context<'_, '_, R>, id: SnapshotId) -> Outcome<Snapshot> {
+    match cx.txn.snapshot(id)? {
+        Some(snapshot) => Ok(snapshot),
+        None => refuse(ErrorKind::NotFound, format!("there is no snapshot {id}")),
+    }
+}

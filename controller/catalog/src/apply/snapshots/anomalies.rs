@@ -1,0 +1,155 @@
+//! Assesses each new snapshot, and records anomalies until they are accepted.
+
+use super::shortfalls;
+use crate::{
+    apply::{Context, Outcome},
+    keys,
+    kv::Read,
+    model::{Anomalies, CheckFinding, Comparison, Incident, JobOutcome, RunStats, Snapshot, Source},
+    query::Queries,
+};
+use holdfast_core::{SourceRef, UnixMillis, limits};
+use holdfast_policy::{Anomaly, Assessment, Backup, DataKind, History, Measures, Unit};
+
+/// Most incidents of a source. Each retains one snapshot.
+const INCIDENTS_MAX: usize = 8;
+
+/// Marks a new snapshot if it is suspect. It must not be stored yet, or be stored without statistics.
+pub(super) fn assess<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    snapshot: &mut Snapshot,
+    comparison: Option<&Comparison>,
+) -> Outcome<()> {
+    let (Some(comparison), Some(source)) = (comparison, cx.txn.source(&snapshot.source)?) else {
+        return Ok(());
+    };
+    let name = &source.source;
+    let plan = cx.txn.source_plan(name)?;
+    // An earlier version recorded lost files in the plan.
+    let lost_since = plan.as_ref().and_then(|plan| plan.lost_since);
+    let good_until = plan
+        .as_ref()
+        .filter(|_| lost_since.is_some())
+        .map(|plan| plan.saved_at);
+    let last_good = cx.txn.find_snapshot(name, |earlier| {
+        earlier.sequence < snapshot.sequence
+            && earlier.anomaly.is_none()
+            && (!earlier.partial || source.files.is_some())
+            && good_until.is_none_or(|until| earlier.finished_at <= until)
+    })?;
+    let mut state = cx.txn.shortfall(name)?.anomalies.unwrap_or_else(|| {
+        let mut history = History::default();
+        if let Some(good) = last_good
+            .as_ref()
+            .filter(|good| good.stats != RunStats::default())
+        {
+            history.assess(&backup(&source, &good.stats, Measures::default()));
+        }
+        Anomalies {
+            history,
+            incidents: Vec::new(),
+        }
+    });
+    if comparison.is_exempt {
+        state.history = History::default();
+    }
+    let mut current = backup(&source, &snapshot.stats, comparison.measures);
+    // An earlier attempt may have uploaded the new data.
+    if cx.txn.job(snapshot.job)?.is_some_and(|job| job.attempt > 1) {
+        current.new_bytes = current.new_bytes.max(snapshot.stats.bytes_read);
+    }
+    let assessment = state.history.assess(&current);
+    (snapshot.anomaly, snapshot.is_assessed) = (assessment.anomaly(), true);
+    match assessment {
+        Assessment::Began(anomaly) => {
+            state.incidents.truncate(INCIDENTS_MAX - 1);
+            state.incidents.push(Incident {
+                anomaly,
+                since: snapshot.finished_at,
+                last_good: last_good.map(|good| good.id),
+            });
+        }
+        Assessment::Recovered => drop(state.incidents.pop()),
+        Assessment::Normal | Assessment::Persists(_) => {}
+    }
+    if let Some(mut plan) = plan.filter(|_| lost_since.is_some()) {
+        plan.lost_since = None;
+        cx.txn.put(keys::source_plan(name), &plan)?;
+    }
+    shortfalls::update(cx, name, |shortfall| shortfall.anomalies = Some(state))
+}
+
+fn backup(source: &Source, stats: &RunStats, measures: Measures) -> Backup {
+    let kind = match source.spec.as_ref().map(|spec| spec.kind.as_str()) {
+        None if source.postgres.is_some() => DataKind::Postgres,
+        None => DataKind::Files,
+        Some("postgres_dump") => DataKind::Dump,
+        Some("redis") => DataKind::Redis,
+        Some("git") => DataKind::Git,
+        Some("kubernetes") => DataKind::Kubernetes,
+        Some("command") => DataKind::Command,
+        Some(_) => DataKind::Other,
+    };
+    Backup {
+        kind,
+        entries: stats.files,
+        bytes: stats.bytes,
+        new_bytes: stats.bytes_new,
+        measures,
+    }
+}
+
+/// Adds the anomaly of a backup's snapshot to the findings of its job.
+pub(super) fn add_finding<R: Read>(cx: &Context<'_, '_, R>, outcome: &mut JobOutcome) -> Outcome<()> {
+    let snapshot = outcome.snapshot.map(|id| cx.txn.snapshot(id)).transpose()?;
+    if let Some(snapshot) = snapshot.flatten()
+        && let Some(anomaly) = snapshot.anomaly
+    {
+        // A "warning" changes the exit status of `backup run`. Commands have always reported this case as one.
+        let is_warning = matches!(
+            anomaly,
+            Anomaly::Collapse {
+                unit: Unit::Output,
+                ..
+            }
+        );
+        outcome.findings.push(CheckFinding {
+            what: if is_warning { "warning" } else { "anomaly" }.into(),
+            why: anomaly.to_string(),
+            fix: format!(
+                "the last good snapshot is retained; if the change is intended, run `holdfastctl retention accept {}`",
+                snapshot.source
+            ),
+        });
+    }
+    Ok(())
+}
+
+/// Closes the incidents of a source, and accepts its current state. Suspect snapshots that were followed by normal ones
+/// remain suspect. Returns the number of incidents, and the time of the oldest accepted snapshot.
+pub(super) fn accept<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    source: &SourceRef,
+) -> Outcome<(u64, Option<UnixMillis>)> {
+    let Some(mut state) = cx.txn.shortfall(source)?.anomalies else {
+        return Ok((0, None));
+    };
+    let count = std::mem::take(&mut state.incidents).len() as u64;
+    state.history.accept();
+    shortfalls::update(cx, source, |shortfall| shortfall.anomalies = Some(state))?;
+    let (mut after, mut since) = (None, None);
+    loop {
+        let page = cx.txn.snapshots_of(source, after.as_deref(), limits::LIST_PAGE)?;
+        for mut snapshot in page.items {
+            if snapshot.anomaly.take().is_none() {
+                return Ok((count, since));
+            }
+            since = Some(snapshot.finished_at);
+            cx.txn.put(keys::snapshot(snapshot.id), &snapshot)?;
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok((count, since));
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Sources: what is to be protected.
+
+use super::{
+    Context, Outcome, deleted_agents, journal::streams, policies, refuse, sessions, snapshots::shortfalls,
+};
+use crate::{
+    command::Reply,
+    keys,
+    kv::Read,
+    model::{FilesSpec, Journal, NewRoots, PolicyChange, PostgresSpec, SessionState, Source, SourceSpec},
+    query::{Queries, groups::GroupQueries as _},
+    split,
+};
+use holdfast_core::{ErrorKind, HostLimits, Name, SessionId, SourceRef, VaultId, limits};
+use std::collections::BTreeSet;
+
+/// Longest document of one source, in bytes.
+const DOCUMENT_MAX: usize = 64 * 1024;
+
+/// What a source's document says, as far as it is acted upon.
+#[derive(serde::Serialize)]
+pub(super) struct Settings<'c> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) files: &'c Option<FilesSpec>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) postgres: &'c Option<PostgresSpec>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) spec: Option<&'c SourceSpec>,
+    pub(super) limits: &'c HostLimits,
+}
+
+pub(super) fn put<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    name: &SourceRef,
+    document: &str,
+    settings: Settings<'_>,
+    policy: &PolicyChange,
+) -> Outcome {
+    let Settings {
+        files,
+        postgres,
+        spec,
+        limits,
+    } = settings;
+    if document.len() > DOCUMENT_MAX {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("a source document must not exceed {DOCUMENT_MAX} bytes"),
+        );
+    }
+    let why = match (files, postgres) {
+        (Some(files), None) if files.roots.is_empty() => Some("has no path; specify at least one"),
+        (Some(_), None) | (None, Some(_)) => None,
+        (None, None) if spec.is_some() => None,
+        (None, None) => Some("has nothing to back up; specify files or postgres"),
+        (Some(_), Some(_)) => Some("specifies both files and PostgreSQL; split it into two sources"),
+    };
+    if let Some(why) = why {
+        return refuse(ErrorKind::Invalid, format!("source {name} {why}"));
+    }
+    if let Err(why) = limits.check() {
+        return refuse(ErrorKind::Invalid, format!("source {name}: {why}"));
+    }
+    let Some(owner) = deleted_agents::owner_of(cx, name)? else {
+        return refuse(
+            ErrorKind::NotFound,
+            format!(
+                "there is no agent {}; join it first: holdfastctl token create {}",
+                name.agent, name.agent
+            ),
+        );
+    };
+    let vault = owner.vault;
+    if let Some(spec) = postgres {
+        check_members(cx, name, vault, &spec.members)?;
+    }
+    if let Some(spec) = spec {
+        check_members(cx, name, vault, &spec.members)?;
+    }
+    let before = cx.txn.source(name)?;
+    let created = before.is_none();
+    let mut source = before.unwrap_or_else(|| Source::new(name.clone(), cx.now));
+    // A former member may have a new source with the same name.
+    if created {
+        source.next_sequence += split::numbers_skipped(&*cx.txn)?;
+    }
+    streams::check_change(cx, &source, spec)?;
+    let was_deleted = source.journal.as_mut().and_then(|journal| journal.deleted.take());
+    let changed = created
+        || was_deleted.is_some()
+        || source.document != document
+        || source.files != *files
+        || source.postgres != *postgres
+        || source.spec.as_ref() != spec
+        || source.limits != *limits;
+    if changed {
+        let before = source.clone();
+        document.clone_into(&mut source.document);
+        source.files.clone_from(files);
+        source.postgres.clone_from(postgres);
+        source.spec = spec.cloned();
+        source.limits = *limits;
+        source.changed_at = cx.now;
+        if !created && may_cover_more(&source, &before) {
+            let new_roots = NewRoots {
+                sequence: source.next_sequence,
+                active_job: source.active_job,
+            };
+            shortfalls::update(cx, name, |shortfall| shortfall.new_roots = Some(new_roots))?;
+        }
+        cx.txn.put(keys::source(name), &source)?;
+        end_others(cx, &source)?;
+        deleted_agents::restart_retirement(cx, &source)?;
+    }
+    let has_other_policy = policies::assign(cx, name, policy, created)?;
+    Ok(Reply::Put {
+        created,
+        changed: changed || has_other_policy,
+    })
+}
+
+/// Whether a backup with the settings of `new` may contain data that one with those of `old` lacks.
+pub(super) fn may_cover_more(new: &Source, old: &Source) -> bool {
+    if let (Some(new), Some(old)) = (&new.files, &old.files) {
+        let is_new_negation = |pattern: &String| pattern.starts_with('!') && !old.exclude.contains(pattern);
+        return new.roots.iter().any(|root| !old.roots.contains(root))
+            || old
+                .exclude
+                .iter()
+                .any(|pattern| !pattern.starts_with('!') && !new.exclude.contains(pattern))
+            || new.exclude.iter().any(is_new_negation)
+            || (new.cross_mounts && !old.cross_mounts);
+    }
+    match ((&new.postgres, &old.postgres), (&new.spec, &old.spec)) {
+        ((Some(new), Some(old)), _) => new.cluster != old.cluster,
+        // Controllers do not interpret these settings, so every change counts.
+        (_, (Some(new), Some(old))) => new.kind != old.kind || new.settings != old.settings,
+        _ => true,
+    }
+}
+
+/// Members write into the source's vault, so they must hold its keys already: these come with the token of a host that joins.
+fn check_members<R: Read>(
+    cx: &Context<'_, '_, R>,
+    name: &SourceRef,
+    vault: VaultId,
+    members: &[Name],
+) -> Outcome<()> {
+    if members.len() > limits::SOURCE_MEMBERS_MAX {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!(
+                "source {name} has {} members; at most {} are allowed",
+                members.len(),
+                limits::SOURCE_MEMBERS_MAX
+            ),
+        );
+    }
+    let different: BTreeSet<&Name> = members.iter().chain([&name.agent]).collect();
+    if different.len() <= members.len() {
+        return refuse(
+            ErrorKind::Invalid,
+            format!(
+                "source {name}: list each member once, and omit the source's own agent, which is always a member"
+            ),
+        );
+    }
+    for member in members {
+        let Some(agent) = cx.txn.agent(member)? else {
+            return refuse(
+                ErrorKind::NotFound,
+                format!(
+                    "source {name}: there is no agent {member} to add as a member; first join it to the vault of \
+                     {}: holdfastctl token create {member} --vault VAULT (`get agents` shows the vault)",
+                    name.agent
+                ),
+            );
+        };
+        if agent.vault != vault {
+            return refuse(
+                ErrorKind::Invalid,
+                format!(
+                    "source {name}: agent {member} is in a different vault from {}, so neither could read the \
+                     other's backups; join a new agent on that host: holdfastctl token create NAME --vault VAULT \
+                     (`get agents` shows the vault of {})",
+                    name.agent, name.agent
+                ),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Ends what agents do that were members until now. A spool that they have stays known: what waits there was called archived.
+fn end_others<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<()> {
+    let of_journal = source.journal.iter().flat_map(Journal::sessions);
+    let open: Vec<SessionId> = of_journal.chain(source.open_session).collect();
+    for id in open {
+        if let Some(session) = cx.txn.session(id)?
+            && session.state == SessionState::Open
+            && !source.is_served_by(&session.agent)
+        {
+            let reason = format!("its agent is no member of {} any more", source.source);
+            sessions::end(cx, session, SessionState::Closed, &reason)?;
+        }
+    }
+    Ok(())
+}
+
+/// Refused while anything of it is left: a forgotten source would leave snapshots that nobody can address.
+pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
+    let Some(source) = cx.txn.source(name)? else {
+        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+    };
+    if let Some(group) = cx.txn.group_of(name)? {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "source {name} is a member of group {}; remove it from the group first",
+                group.spec.name
+            ),
+        );
+    }
+    if let Some(job) = source.active_job {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("source {name} is being backed up; wait, or run: holdfastctl job cancel {job}"),
+        );
+    }
+    if source.open_session.is_some() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("source {name} is being backed up; wait until its session ends"),
+        );
+    }
+    let tail = source.journal.as_ref().and_then(|journal| journal.tails.first());
+    if let Some(tail) = tail {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "agent {0} may have WAL of {name} in its spool; remove `spool` from its agent.toml, restart it, \
+                 and try again when the spool is empty. If the spool is lost, run: holdfastctl journal give-up \
+                 {name} --agent {0}",
+                tail.agent
+            ),
+        );
+    }
+    let has_streams = streams::has_stream_journal(cx, &source)?;
+    if !has_streams
+        && source
+            .journal
+            .as_ref()
+            .is_some_and(|journal| journal.next_page > 1)
+    {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "source {name} cannot be deleted, because its journal would become inaccessible; to stop its \
+                 backups, apply it with `policy: none` and without `streaming`, and change archive_command"
+            ),
+        );
+    }
+    if !cx
+        .txn
+        .page(&keys::snapshot_by_source_prefix(name), None, 1)?
+        .is_empty()
+    {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "source {name} still has snapshots (deleted ones count until gc removes them); delete them first \
+                 (see `holdfastctl get snapshots {name}`)"
+            ),
+        );
+    }
+    if has_streams && let Some(reply) = streams::delete(cx, &source)? {
+        return Ok(reply);
+    }
+    cx.txn.delete(keys::shortfall(name));
+    cx.txn.delete(keys::source_plan(name));
+    cx.txn.delete(keys::source(name));
+    Ok(Reply::Done)
+}

@@ -1,0 +1,90 @@
+//! Packs and snapshots that a store has and this catalog did not know: it was restored from an older copy.
+
+use super::gc;
+use crate::{
+    apply::{Context, Outcome, journal::reset, refuse, sessions, snapshots},
+    command::{Reply, RewrittenPack},
+    keys,
+    kv::Read,
+    model::{Session, SessionState, Snapshot},
+    query::Queries,
+};
+use holdfast_core::Generation;
+use holdfast_core::{ErrorKind, SessionId, SnapshotId};
+
+pub(super) fn packs<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
+    gc::check_batch(packs.len())?;
+    gc::add_all(cx, packs)
+}
+
+pub(super) fn snapshot<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    as_of_index: u64,
+    snapshot: &Snapshot,
+) -> Outcome {
+    if let Some(there) = cx.txn.snapshot(snapshot.id)? {
+        return Ok(Reply::Snapshot(Box::new(there)));
+    }
+    if cx.txn.vault_use(snapshot.vault)?.last_loss_index > as_of_index {
+        return refuse(
+            ErrorKind::Conflict,
+            "packs of this vault were deleted or found damaged since the check; restart the controller",
+        );
+    }
+    let Some(mut source) = cx.txn.source(&snapshot.source)? else {
+        return refuse(
+            ErrorKind::NotFound,
+            format!("there is no source {}", snapshot.source),
+        );
+    };
+    let place = keys::snapshot_by_source(&snapshot.source, snapshot.sequence);
+    if cx.txn.record::<SnapshotId>(&place)?.is_some() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "snapshot {} cannot be imported, because another snapshot of {} already has number {}",
+                snapshot.id, snapshot.source, snapshot.sequence
+            ),
+        );
+    }
+    // The copy was made while it ran.
+    let open = cx.txn.open_sessions()?;
+    if let Some(session) = open.into_iter().find(|session| session.snapshot == snapshot.id) {
+        sessions::end(
+            cx,
+            session,
+            SessionState::Committed,
+            "its snapshot was in the store",
+        )?;
+        source = cx.txn.source(&snapshot.source)?.unwrap_or(source);
+    }
+    reset::advance(cx, &mut source, Generation::of_snapshot(snapshot.sequence))?;
+    source.next_sequence = source.next_sequence.max(snapshot.sequence.saturating_add(1));
+    cx.txn.put(keys::source(&snapshot.source), &source)?;
+    cx.txn.put(keys::snapshot(snapshot.id), snapshot)?;
+    cx.txn.put(place, &snapshot.id)?;
+    // By this its root counts as dead once it was deleted and forgotten; else it would come back again.
+    let session = Session {
+        id: SessionId(snapshot.id.0),
+        source: snapshot.source.clone(),
+        vault: snapshot.vault,
+        agent: snapshot.source.agent.clone(),
+        incarnation: 0,
+        job: snapshot.job,
+        attempt: 1,
+        fence: cx.index,
+        parent: None,
+        snapshot: snapshot.id,
+        sequence: snapshot.sequence,
+        opened_at: snapshot.started_at,
+        state: SessionState::Committed,
+        ended_at: cx.now,
+        reason: "its snapshot was taken back from the store".into(),
+        packs: 0,
+        is_journal: false,
+        given_up: false,
+    };
+    cx.txn.put(keys::session(session.id), &session)?;
+    snapshots::refresh_latest(cx, &snapshot.source)?;
+    Ok(Reply::Snapshot(Box::new(snapshot.clone())))
+}

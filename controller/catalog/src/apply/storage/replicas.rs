@@ -1,0 +1,205 @@
+//! Stores that hold copies.
+
+use crate::{
+    apply::{Context, Outcome, refuse},
+    command::Reply,
+    keys,
+    kv::Read,
+    model::{Degraded, Job, JobOutcome, JobState, ReplicaChange, ReplicaRecord},
+    query::Queries,
+};
+use holdfast_core::{ErrorKind, Name, SnapshotId, StoreId, UnixMillis};
+use std::collections::BTreeMap;
+
+/// Most further stores; the list of each one's objects is held in memory.
+const REPLICAS_MAX: usize = 16;
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChange) -> Outcome {
+    match change {
+        ReplicaChange::Put { name, id, document } => return put(cx, name, *id, document),
+        ReplicaChange::Delete { name } => {
+            if cx.txn.get(&keys::replica(name))?.is_none() {
+                return refuse(ErrorKind::NotFound, format!("there is no store {name}"));
+            }
+            cx.txn.delete(keys::replica(name));
+        }
+        ReplicaChange::Mark { id, vault, mark } => update(cx, *id, |record| {
+            record.marks.remove(vault);
+            record.marks.extend(mark.map(|mark| (*vault, mark)));
+        })?,
+        ReplicaChange::Scrubbed { id, day } => update(cx, *id, |record| record.scrubbed_day = *day)?,
+        ReplicaChange::Locked { id, document, until } => update(cx, *id, |record| {
+            if record.document == *document {
+                record.locked_until = *until;
+            }
+        })?,
+        ReplicaChange::Damage {
+            id,
+            objects,
+            is_damaged,
+        } => {
+            for object in objects {
+                let key = keys::replica_damage(*id, object);
+                if *is_damaged {
+                    cx.txn.put(key, object)?;
+                } else {
+                    cx.txn.delete(key);
+                }
+            }
+        }
+        ReplicaChange::Stamp { id, stamp } => update(cx, *id, |record| record.stamp = Some(*stamp))?,
+        ReplicaChange::Contested { id } => {
+            let now = cx.now;
+            update(cx, *id, |record| record.contested_at = now)?;
+        }
+        ReplicaChange::Claim { name } => {
+            if let Some(record) = cx.txn.record::<ReplicaRecord>(&keys::replica(name))? {
+                update(cx, record.id, |record| record.contested_at = 0)?;
+            }
+        }
+        ReplicaChange::Prune { .. } => {}
+        ReplicaChange::Protected { snapshot, until } => {
+            let key = keys::protection(*snapshot);
+            if cx
+                .txn
+                .record::<(SnapshotId, UnixMillis)>(&key)?
+                .is_none_or(|(_, before)| before < *until)
+            {
+                cx.txn.put(key, &(snapshot, until))?;
+            }
+        }
+        ReplicaChange::Degrade { site, source, vault } => {
+            let record = Degraded {
+                site: site.clone(),
+                source: source.clone(),
+                vault: *vault,
+                since: cx.now,
+            };
+            cx.txn.put(keys::degraded(site, source), &record)?;
+        }
+        ReplicaChange::CaughtUp { site, source } => cx.txn.delete(keys::degraded(site, source)),
+    }
+    Ok(Reply::Done)
+}
+
+fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document: &str) -> Outcome {
+    let all = cx.txn.replicas()?;
+    if let Some(other) = all.iter().find(|other| (other.id == id) != (other.name == *name)) {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("this location already contains store {}", other.name),
+        );
+    }
+    let before = all.iter().find(|record| record.id == id);
+    if before.is_none() && all.len() >= REPLICAS_MAX {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("the limit of {REPLICAS_MAX} stores has been reached; delete one"),
+        );
+    }
+    let record = ReplicaRecord {
+        name: name.clone(),
+        id,
+        document: document.to_owned(),
+        marks: before.map_or_else(BTreeMap::new, |before| before.marks.clone()),
+        scrubbed_day: before.map_or(cx.now / DAY_MS, |before| before.scrubbed_day),
+        // Another `lock_for` may lock new objects for less, or not at all.
+        locked_until: before
+            .filter(|before| lock_of(&before.document) == lock_of(document))
+            .map_or(0, |before| before.locked_until),
+        stamp: before.and_then(|before| before.stamp),
+        contested_at: before.map_or(0, |before| before.contested_at),
+    };
+    cx.txn.put(keys::replica(name), &record)?;
+    Ok(Reply::Put {
+        created: before.is_none(),
+        changed: before != Some(&record),
+    })
+}
+
+/// What of a document decides about locks. Untyped, so that every version reads the same out of it.
+fn lock_of(document: &str) -> [serde_json::Value; 2] {
+    let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
+    ["location", "lock_for"].map(|name| document[name].clone())
+}
+
+fn update<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: StoreId,
+    change: impl FnOnce(&mut ReplicaRecord),
+) -> Outcome<()> {
+    if let Some(mut record) = cx.txn.replicas()?.into_iter().find(|record| record.id == id) {
+        change(&mut record);
+        cx.txn.put(keys::replica(&record.name), &record)?;
+    }
+    Ok(())
+}
+
+/// Leaves a tombstone of a snapshot or page: copies delete nothing without one.
+pub(super) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
+    if !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty() || cx.txn.roster()?.is_some() {
+        cx.txn.put(keys::root_forgotten(id), &cx.now)?;
+        cx.txn.delete(keys::protection(id));
+        cx.txn.put(vec![keys::LAST_FORGOTTEN], &cx.index)?;
+    }
+    Ok(())
+}
+
+/// How a backup ends whose agent got no answer to its commit. Where its policy has `after`, success would promise too much.
+pub(super) fn unacknowledged<R: Read>(
+    cx: &Context<'_, '_, R>,
+    job: &Job,
+    committed: JobOutcome,
+    state: JobState,
+    why: &str,
+) -> Outcome<JobOutcome> {
+    let plan = cx.txn.source_plan(&job.source)?;
+    let policy = plan
+        .map(|plan| cx.txn.policy(&plan.policy))
+        .transpose()?
+        .flatten();
+    // Untyped, so that every version reads the same out of it.
+    let document = policy.and_then(|policy| serde_json::from_str::<serde_json::Value>(&policy.document).ok());
+    if document.is_none_or(|document| document["after"][0].is_null()) {
+        return Ok(committed);
+    }
+    Ok(JobOutcome {
+        state,
+        error_kind: Some(if state == JobState::Cancelled {
+            ErrorKind::Interrupted
+        } else {
+            ErrorKind::Unavailable
+        }),
+        error: format!(
+            "the snapshot is in the primary store, but not confirmed at the sites of `after`: {why}"
+        ),
+        ..committed
+    })
+}
+
+/// Action and object for the audit trail.
+pub(super) fn describe(change: &ReplicaChange) -> (&'static str, String) {
+    match change {
+        ReplicaChange::Put { name, .. } => ("store.put", name.to_string()),
+        ReplicaChange::Delete { name } => ("store.delete", name.to_string()),
+        ReplicaChange::Protected { snapshot, until } => {
+            let until =
+                jiff::Timestamp::from_millisecond(until.cast_signed()).unwrap_or(jiff::Timestamp::MAX);
+            (
+                "snapshot.protect",
+                format!("{snapshot} until {}", until.strftime("%Y-%m-%dT%H:%M:%SZ")),
+            )
+        }
+        ReplicaChange::Prune { name } => ("store.prune", name.to_string()),
+        ReplicaChange::Claim { name } => ("store.claim", name.to_string()),
+        ReplicaChange::Contested { id } => ("store.contested", id.to_string()),
+        ReplicaChange::Mark { id, .. }
+        | ReplicaChange::Stamp { id, .. }
+        | ReplicaChange::Locked { id, .. }
+        | ReplicaChange::Damage { id, .. }
+        | ReplicaChange::Scrubbed { id, .. } => ("store.note", id.to_string()),
+        ReplicaChange::Degrade { site, source, .. } => ("site.degrade", format!("{site}: {source}")),
+        ReplicaChange::CaughtUp { site, source } => ("site.caught-up", format!("{site}: {source}")),
+    }
+}

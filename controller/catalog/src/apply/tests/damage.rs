@@ -1,0 +1,63 @@
+//! Damaged packs: noted once, and no commit that was checked before passes.
+
+use super::*;
+use crate::kv::{decode, encode};
+use serde::{Deserialize, Serialize};
+
+fn note(damaged: &[u8], whole: &[u8]) -> Command {
+    let ids = |packs: &[u8]| packs.iter().map(|pack| PackId([*pack; 32])).collect();
+    Command::RegisterPacks {
+        packs: Vec::new(),
+        damaged: ids(damaged),
+        whole: ids(whole),
+    }
+}
+
+fn damaged(world: &World) -> Vec<u8> {
+    let damaged = world.kv.damaged_packs(Some(VAULT)).unwrap();
+    damaged.iter().map(|damage| damage.id.0[0]).collect()
+}
+
+#[test]
+fn what_was_checked_before_damage_was_noted_is_checked_again() {
+    let mut world = World::new();
+    world.commit(1);
+    world.commit(2);
+    let (session, fence, _) = world.session(3);
+    let as_of = world.index;
+    world.ok(note(&[1, 9], &[]));
+    assert_eq!(damaged(&world), [1], "nobody knows the other one");
+    world.refused(ErrorKind::Conflict, commit(session, fence, as_of));
+    let as_of = world.index;
+    world.ok(note(&[1], &[2]));
+    world.ok(commit(session, fence, as_of));
+    world.ok(note(&[], &[1]));
+    assert!(damaged(&world).is_empty());
+    world.ok(note(&[1, 2], &[]));
+    world.ok(finish(JobId([3; 16]), JobState::Succeeded));
+    let Reply::Gc { fence } = world.ok(Command::GcBegin) else {
+        panic!("no gc")
+    };
+    let packs = vec![PackId([1; 32])];
+    world.ok(Command::GcDelete { fence, packs });
+    assert_eq!(damaged(&world), [2]);
+}
+
+/// The command as the first released program knows it.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+enum Released {
+    RegisterPacks { packs: Vec<PackRegistration> },
+}
+
+#[test]
+fn the_first_released_program_reads_it_as_an_entry_that_registers_nothing() {
+    let noted: Released = decode(&encode(&note(&[1], &[2])).unwrap()).unwrap();
+    assert_eq!(noted, Released::RegisterPacks { packs: Vec::new() });
+    let command = register(SessionId([1; 16]), 7, 3);
+    let Command::RegisterPacks { packs, .. } = command.clone() else {
+        panic!("{command:?}")
+    };
+    let old = encode(&Released::RegisterPacks { packs }).unwrap();
+    assert_eq!(encode(&command).unwrap(), old);
+    assert_eq!(decode::<Command>(&old).unwrap(), command);
+}

@@ -1,0 +1,255 @@
+//! Policies, what they delete, and clocks that are wrong.
+
+use super::*;
+use crate::model::{PolicyChange, SnapshotState};
+
+const DAY: u64 = 24 * 3600 * 1000;
+const WEEK: u64 = 7 * DAY;
+
+pub(super) fn put_source(policy: PolicyChange) -> Command {
+    Command::PutSource {
+        source: source(),
+        document: "{}".into(),
+        files: Some(FilesSpec {
+            roots: vec!["/srv".into()],
+            ..FilesSpec::default()
+        }),
+        postgres: None,
+        limits: HostLimits::default(),
+        policy,
+    }
+}
+
+fn planned(n: u8, planned: u64) -> Command {
+    Command::RunPlanned {
+        job: JobId([n; 16]),
+        source: source(),
+        agent: name("web1"),
+        planned,
+    }
+}
+
+fn by_policy(world: &World, snapshots: &[SnapshotId]) -> Command {
+    Command::DeleteByPolicy {
+        source: source(),
+        snapshots: snapshots.to_vec(),
+        history: world.kv.history_hash(&source()).unwrap(),
+        undo_ms: WEEK,
+    }
+}
+
+#[test]
+fn a_source_gets_the_policy_that_its_document_names() {
+    let mut world = World::new();
+    let policy = |world: &World| {
+        world
+            .kv
+            .source_plan(&source())
+            .unwrap()
+            .map(|plan| plan.policy.to_string())
+    };
+    // It was there before there were policies.
+    world.ok(put_source(PolicyChange::Standard));
+    assert_eq!(policy(&world), None);
+    world.refused(ErrorKind::NotFound, put_source(PolicyChange::Is(name("nightly"))));
+    world.ok(Command::PutPolicy {
+        name: name("nightly"),
+        document: "{}".into(),
+        time_zone: "UTC".into(),
+    });
+    world.ok(put_source(PolicyChange::Is(name("nightly"))));
+    world.ok(put_source(PolicyChange::Standard));
+    assert_eq!(policy(&world).as_deref(), Some("nightly"));
+    let delete = Command::DeletePolicy {
+        name: name("nightly"),
+    };
+    world.refused(ErrorKind::Conflict, delete.clone());
+    world.ok(put_source(PolicyChange::None));
+    assert_eq!(policy(&world), None);
+    world.ok(delete);
+    world.ok(Command::DeleteSource { source: source() });
+    world.ok(put_source(PolicyChange::Standard));
+    assert_eq!(policy(&world).as_deref(), Some("standard"));
+}
+
+#[test]
+fn who_asks_for_a_backup_gets_the_planned_one_unless_it_has_begun() {
+    let mut world = World::new();
+    world.ok(put_source(PolicyChange::Is(name("standard"))));
+    world.ok(planned(1, 500));
+    world.refused(ErrorKind::Conflict, planned(2, 500));
+    let ask = |world: &mut World, n| world.propose(Actor::Admin(name("alice")), None, create_job(n));
+    match ask(&mut world, 3) {
+        Reply::Job(job) => assert_eq!(
+            (job.id, job.requested_by.as_str()),
+            (JobId([1; 16]), "admin/alice")
+        ),
+        other => panic!("{other:?}"),
+    }
+    // It is his now, and what becomes of it says nothing of the planned runs.
+    world.ok(finish(JobId([1; 16]), JobState::Failed));
+    let plan = |world: &World| world.kv.source_plan(&source()).unwrap().unwrap();
+    assert_eq!((plan(&world).planned, plan(&world).failures), (500, 0));
+    world.ok(planned(4, 600));
+    world.ok(Command::StartJob {
+        job: JobId([4; 16]),
+        attempt: 1,
+    });
+    assert!(matches!(ask(&mut world, 5), Reply::Refused(refusal) if refusal.kind == ErrorKind::Conflict));
+    world.ok(finish(JobId([4; 16]), JobState::Failed));
+    assert_eq!((plan(&world).planned, plan(&world).failures), (600, 1));
+    // The same run once more, and then the next one.
+    world.ok(planned(6, 600));
+    assert_eq!(plan(&world).failures, 1);
+    world.ok(finish(JobId([6; 16]), JobState::Cancelled));
+    world.ok(planned(7, 700));
+    assert_eq!(plan(&world).failures, 0);
+}
+
+#[test]
+fn only_a_new_schedule_makes_runs_count_anew() {
+    let mut world = World::new();
+    let mut put = |document: &str| {
+        world.time += DAY;
+        world.ok(Command::PutPolicy {
+            name: name("nightly"),
+            document: document.into(),
+            time_zone: "UTC".into(),
+        });
+        let policy = world.kv.policy(&name("nightly")).unwrap().unwrap();
+        (policy.changed_at == world.time, policy.schedule_at == world.time)
+    };
+    assert_eq!(put(r#"{"schedule":"@daily"}"#), (true, true));
+    assert_eq!(put(r#"{"schedule":"@daily","keep":{"last":3}}"#), (true, false));
+    assert_eq!(put(r#"{"schedule":"@daily","keep":{"last":3}}"#), (false, false));
+    assert_eq!(put(r#"{"schedule":"@hourly"}"#), (true, true));
+}
+
+#[test]
+fn what_lost_most_of_its_files_is_not_whole() {
+    let mut world = World::new();
+    world.ok(put_source(PolicyChange::Is(name("standard"))));
+    let mut back_up = |n: u8, files| {
+        world.time += DAY;
+        let (session, fence, job) = world.session(n);
+        let mut commit = commit(session, fence, world.index);
+        if let Command::CommitSnapshot { snapshot, .. } = &mut commit {
+            snapshot.stats.files = files;
+        }
+        world.ok(commit);
+        world.ok(finish(job, JobState::Succeeded));
+        world.kv.source_plan(&source()).unwrap().unwrap().whole_at == world.time
+    };
+    let whole = [(1, 4000), (2, 0), (3, 0), (4, 3900)].map(|(n, files)| back_up(n, files));
+    assert_eq!(whole, [true, false, false, true]);
+    // Unless somebody says that it was meant.
+    assert!(!back_up(5, 12));
+    assert_eq!(
+        world.ok(Command::AcceptChange { source: source() }),
+        Reply::Count(1)
+    );
+    let plan = world.kv.source_plan(&source()).unwrap().unwrap();
+    assert_eq!(
+        (plan.lost_since, plan.files, plan.whole_at),
+        (None, Some(12), world.time)
+    );
+    assert_eq!(
+        world.ok(Command::AcceptChange { source: source() }),
+        Reply::Count(0)
+    );
+}
+
+#[test]
+fn a_plan_that_is_out_of_date_deletes_nothing() {
+    let mut world = World::new();
+    let [first, second, third] = [1, 2, 3].map(|n| world.commit(n));
+    let plan = by_policy(&world, &[first, second]);
+    world.ok(Command::DeleteSnapshot {
+        snapshot: third,
+        undo_ms: WEEK,
+    });
+    world.refused(ErrorKind::Conflict, plan);
+    // Without any snapshot nobody is left, whatever a rule says.
+    let all = by_policy(&world, &[first, second]);
+    world.refused(ErrorKind::Internal, all);
+    world.ok(Command::HoldSnapshot {
+        snapshot: first,
+        reason: "the audit of 2026".into(),
+        until: world.time + DAY,
+    });
+    let held = by_policy(&world, &[first]);
+    world.refused(ErrorKind::Conflict, held);
+    // The date alone ends no hold.
+    world.time += 2 * DAY;
+    let held = by_policy(&world, &[first]);
+    assert!(matches!(world.system(held), Reply::Refused(refusal) if refusal.text.contains("held")));
+    world.elapsed = 2 * DAY;
+    let ended = by_policy(&world, &[first]);
+    world.ok(ended);
+    assert_eq!(
+        world.kv.snapshot(first).unwrap().unwrap().state,
+        SnapshotState::Deleted
+    );
+}
+
+/// Invariant 9: a clock that jumps deletes nothing early.
+#[test]
+fn a_clock_that_jumps_by_years_ends_no_undo_period() {
+    let mut world = World::new();
+    let [first, _] = [1, 2].map(|n| world.commit(n));
+    world.elapsed = 5;
+    world.ok(Command::DeleteSnapshot {
+        snapshot: first,
+        undo_ms: WEEK,
+    });
+    world.time += 10 * 365 * DAY;
+    let fence = match world.ok(Command::GcBegin) {
+        Reply::Gc { fence } => fence,
+        other => panic!("{other:?}"),
+    };
+    let forget = |ignore_undo| Command::ForgetSnapshots {
+        fence,
+        snapshots: vec![first],
+        ignore_undo,
+    };
+    for ignore_undo in [false, true] {
+        world.refused(ErrorKind::Conflict, forget(ignore_undo));
+    }
+    // A day that was counted, and the rest of the week.
+    world.elapsed = DAY;
+    world.refused(ErrorKind::Conflict, forget(false));
+    world.ok(Command::Tick { free: None });
+    world.elapsed = 6 * DAY;
+    assert!(matches!(world.ok(forget(false)), Reply::Count(1)));
+}
+
+#[test]
+fn jobs_and_sessions_of_long_ago_are_forgotten_and_their_snapshots_stay() {
+    let mut world = World::new();
+    // Ids begin with their time: these are of 1970.
+    let snapshot = world.commit(0);
+    world.ok(create_job(7));
+    let has = |world: &World| {
+        let job = |n| world.kv.job(JobId([n; 16])).unwrap().is_some();
+        (
+            job(0),
+            world.kv.session(SessionId([0; 16])).unwrap().is_some(),
+            job(7),
+        )
+    };
+    let (begin, ahead) = (world.time, 3650 * DAY);
+    // A clock that is ahead makes nothing old.
+    world.time += ahead;
+    world.ok(Command::Tick { free: None });
+    assert_eq!(has(&world), (true, true, true));
+    world.time = begin + 80 * DAY;
+    world.elapsed = 80 * DAY;
+    world.ok(Command::Tick { free: None });
+    assert_eq!(has(&world), (true, true, true));
+    world.time += 20 * DAY;
+    world.elapsed = 20 * DAY;
+    world.ok(Command::Tick { free: None });
+    // One that is not over stays.
+    assert_eq!(has(&world), (false, false, true));
+    assert!(world.kv.snapshot(snapshot).unwrap().is_some());
+}

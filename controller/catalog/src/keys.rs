@@ -1,0 +1,419 @@
+//! Keys of the catalog's records: a table byte, then parts that sort the way lists are read.
+//!
+//! Ids of snapshots and jobs and numbers of audit records are inverted, so that a forward scan
+//! gives the newest first. Packs are keyed by the entry that registered them, because sled holds
+//! badly many keys in random order.
+
+#![allow(
+    missing_docs,
+    reason = "a key function is named after its record, a constant after its table"
+)]
+
+use holdfast_core::Generation;
+use holdfast_core::{
+    JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
+};
+
+/// A table: the first byte of its keys. Bytes below 0x10 belong to the store itself.
+pub type Table = u8;
+
+// Each table is named after its record in `model`.
+pub const META: Table = 0x10;
+pub const CLOCK: Table = 0x11;
+pub const GC: Table = 0x12;
+pub const CLOCK_LEAP: Table = 0x13;
+pub const COUNTED: Table = 0x14;
+pub const ROOM: Table = 0x15;
+pub const TOLD: Table = 0x16;
+pub const SCRUB: Table = 0x17;
+pub const RETENTION_PAUSE: Table = 0x18;
+pub const VAULT: Table = 0x20;
+pub const VAULT_KEY: Table = 0x21;
+pub const VAULT_NAME: Table = 0x22;
+pub const VAULT_USE: Table = 0x23;
+pub const AGENT: Table = 0x30;
+pub const TOKEN: Table = 0x31;
+pub const AGENT_DELETED: Table = 0x32;
+pub const ADMIN: Table = 0x33;
+pub const RETIREMENT: Table = 0x34;
+pub const USER: Table = 0x38;
+pub const APPROVAL: Table = 0x39;
+pub const APPROVAL_RULE: Table = 0x3a;
+pub const SOURCE: Table = 0x40;
+pub const POLICY: Table = 0x41;
+pub const SOURCE_PLAN: Table = 0x42;
+pub const SHORTFALL: Table = 0x47;
+pub const GROUP: Table = 0x48;
+pub const GROUP_RUN: Table = 0x49;
+pub const GROUP_MEMBER: Table = 0x4a;
+pub const GROUP_SNAPSHOT: Table = 0x4b;
+pub const JOB: Table = 0x50;
+pub const JOB_ACTIVE: Table = 0x51;
+pub const CLUSTER_JOB: Table = 0x52;
+pub const SESSION: Table = 0x60;
+pub const SESSION_OPEN: Table = 0x61;
+pub const SNAPSHOT: Table = 0x70;
+pub const SNAPSHOT_BY_SOURCE: Table = 0x71;
+pub const JOURNAL_PAGE: Table = 0x72;
+pub const JOURNAL_FILE: Table = 0x73;
+pub const ROOT_GONE: Table = 0x74;
+pub const ROOT_DAMAGE: Table = 0x75;
+pub const JOURNAL_CLOSED: Table = 0x78;
+pub const PACK: Table = 0x80;
+pub const PACK_PLACE: Table = 0x81;
+pub const PACK_DELETED: Table = 0x82;
+pub const PACK_DAMAGE: Table = 0x83;
+pub const PACK_CONDEMNED: Table = 0x84;
+pub const STORE: Table = 0x90;
+pub const REPLICA: Table = 0x91;
+pub const DEGRADED: Table = 0x92;
+pub const ROOT_FORGOTTEN: Table = 0x93;
+pub const LAST_FORGOTTEN: Table = 0x94;
+pub const REPLICA_DAMAGE: Table = 0x95;
+pub const PROTECTION: Table = 0x96;
+pub const ROSTER: Table = 0x98;
+pub const APPLICANTS: Table = 0x99;
+pub const PENDING_ROOT: Table = 0x9a;
+pub const SPLIT: Table = 0x9f;
+pub const AUDIT: Table = 0xa0;
+pub const AUDIT_HEAD: Table = 0xa1;
+pub const REQUEST: Table = 0xb0;
+pub const REQUEST_BY_TIME: Table = 0xb1;
+pub const RECOVERY_PLAN: Table = 0xc0;
+pub const RECOVERY_RUN: Table = 0xc1;
+pub const RECOVERY_HISTORY: Table = 0xc2;
+pub const RECOVERY_ACTIVE: Table = 0xc3;
+pub const DRILL_OPEN: Table = 0xc8;
+pub const DRILL_RECORD: Table = 0xc9;
+
+/// A key of `table` with these parts.
+#[must_use]
+pub fn key(table: Table, parts: &[&[u8]]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(1 + parts.iter().map(|part| part.len()).sum::<usize>());
+    key.push(table);
+    for part in parts {
+        key.extend_from_slice(part);
+    }
+    key
+}
+
+fn inverted(id: &[u8; 16]) -> [u8; 16] {
+    id.map(|byte| !byte)
+}
+
+#[must_use]
+pub fn vault(id: VaultId) -> Vec<u8> {
+    key(VAULT, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn vault_key(id: VaultId, number: u32) -> Vec<u8> {
+    key(VAULT_KEY, &[id.as_bytes(), &number.to_be_bytes()])
+}
+
+#[must_use]
+pub fn vault_name(name: &Name) -> Vec<u8> {
+    key(VAULT_NAME, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn vault_use(id: VaultId) -> Vec<u8> {
+    key(VAULT_USE, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn agent(name: &Name) -> Vec<u8> {
+    key(AGENT, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn agent_deleted(name: &Name) -> Vec<u8> {
+    key(AGENT_DELETED, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn retirement(name: &Name) -> Vec<u8> {
+    key(RETIREMENT, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn admin(name: &Name) -> Vec<u8> {
+    key(ADMIN, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn user(name: &Name) -> Vec<u8> {
+    key(USER, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn approval(id: u64) -> Vec<u8> {
+    key(APPROVAL, &[&id.to_be_bytes()])
+}
+
+#[must_use]
+pub fn token(auth_hash: &[u8; 32]) -> Vec<u8> {
+    key(TOKEN, &[auth_hash])
+}
+
+#[must_use]
+pub fn source(source: &SourceRef) -> Vec<u8> {
+    key(SOURCE, &[source.to_string().as_bytes()])
+}
+
+#[must_use]
+pub fn sources_prefix(agent: &Name) -> Vec<u8> {
+    key(SOURCE, &[agent.as_str().as_bytes(), b"/"])
+}
+
+#[must_use]
+pub fn policy(name: &Name) -> Vec<u8> {
+    key(POLICY, &[name.as_str().as_bytes()])
+}
+
+/// Keys of concerns are texts of any length.
+#[must_use]
+pub fn told(concern: &str) -> Vec<u8> {
+    key(TOLD, &[&blake3::hash(concern.as_bytes()).as_bytes()[..16]])
+}
+
+#[must_use]
+pub fn source_plan(source: &SourceRef) -> Vec<u8> {
+    key(SOURCE_PLAN, &[source.to_string().as_bytes()])
+}
+
+#[must_use]
+pub fn shortfall(source: &SourceRef) -> Vec<u8> {
+    key(SHORTFALL, &[source.to_string().as_bytes()])
+}
+
+#[must_use]
+pub fn group(name: &Name) -> Vec<u8> {
+    key(GROUP, &[name.as_str().as_bytes()])
+}
+
+/// Runs of one group, newest first.
+#[must_use]
+pub fn group_run_prefix(group: &Name) -> Vec<u8> {
+    key(GROUP_RUN, &[group.as_str().as_bytes(), &[0]])
+}
+
+#[must_use]
+pub fn group_run(group: &Name, number: u64, created_at: UnixMillis) -> Vec<u8> {
+    let mut key = group_run_prefix(group);
+    key.extend_from_slice(&(!number).to_be_bytes());
+    key.extend_from_slice(&(!created_at).to_be_bytes());
+    key
+}
+
+/// The name of a source's group.
+#[must_use]
+pub fn group_member(source: &SourceRef) -> Vec<u8> {
+    key(GROUP_MEMBER, &[source.to_string().as_bytes()])
+}
+
+/// The run to which a snapshot belongs.
+#[must_use]
+pub fn group_snapshot(id: SnapshotId) -> Vec<u8> {
+    key(GROUP_SNAPSHOT, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn job(id: JobId) -> Vec<u8> {
+    key(JOB, &[&inverted(id.as_bytes())])
+}
+
+/// Active jobs of one agent, oldest first.
+#[must_use]
+pub fn job_active_prefix(agent: &Name) -> Vec<u8> {
+    // Names contain no NUL: no agent's prefix is another's.
+    key(JOB_ACTIVE, &[agent.as_str().as_bytes(), &[0]])
+}
+
+#[must_use]
+pub fn job_active(agent: &Name, id: JobId) -> Vec<u8> {
+    key(JOB_ACTIVE, &[agent.as_str().as_bytes(), &[0], id.as_bytes()])
+}
+
+/// The job that backed a PostgreSQL cluster up last; whether it still does is for the job's record to say.
+#[must_use]
+pub fn cluster_job(system_id: u64) -> Vec<u8> {
+    key(CLUSTER_JOB, &[&system_id.to_be_bytes()])
+}
+
+#[must_use]
+pub fn session(id: SessionId) -> Vec<u8> {
+    key(SESSION, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn session_open(id: SessionId) -> Vec<u8> {
+    key(SESSION_OPEN, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn snapshot(id: SnapshotId) -> Vec<u8> {
+    key(SNAPSHOT, &[&inverted(id.as_bytes())])
+}
+
+/// Snapshots of one source, newest first.
+#[must_use]
+pub fn snapshot_by_source_prefix(source: &SourceRef) -> Vec<u8> {
+    key(SNAPSHOT_BY_SOURCE, &[source.to_string().as_bytes(), &[0]])
+}
+
+#[must_use]
+pub fn snapshot_by_source(source: &SourceRef, sequence: u64) -> Vec<u8> {
+    key(
+        SNAPSHOT_BY_SOURCE,
+        &[source.to_string().as_bytes(), &[0], &(!sequence).to_be_bytes()],
+    )
+}
+
+#[must_use]
+pub fn journal_page(id: SnapshotId) -> Vec<u8> {
+    key(JOURNAL_PAGE, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn root_gone(vault: VaultId, id: SnapshotId) -> Vec<u8> {
+    key(ROOT_GONE, &[vault.as_bytes(), id.as_bytes()])
+}
+
+/// Files of one source's journal by name: timelines and positions are in order as names are.
+#[must_use]
+pub fn journal_file_prefix(source: &SourceRef, generation: Generation) -> Vec<u8> {
+    journal_file(source, generation, "")
+}
+
+#[must_use]
+pub fn journal_file(source: &SourceRef, generation: Generation, name: &str) -> Vec<u8> {
+    let source = source.to_string();
+    if generation.is_first() {
+        return key(JOURNAL_FILE, &[source.as_bytes(), &[0], name.as_bytes()]);
+    }
+    key(
+        JOURNAL_FILE,
+        &[
+            source.as_bytes(),
+            &[1],
+            &generation.0.to_be_bytes(),
+            name.as_bytes(),
+        ],
+    )
+}
+
+/// Closed journals of one source, oldest first.
+#[must_use]
+pub fn journal_closed_prefix(source: &SourceRef) -> Vec<u8> {
+    key(JOURNAL_CLOSED, &[source.to_string().as_bytes(), &[0]])
+}
+
+#[must_use]
+pub fn journal_closed(source: &SourceRef, generation: Generation) -> Vec<u8> {
+    key(
+        JOURNAL_CLOSED,
+        &[source.to_string().as_bytes(), &[0], &generation.0.to_be_bytes()],
+    )
+}
+
+#[must_use]
+pub fn pack_prefix(vault: VaultId) -> Vec<u8> {
+    key(PACK, &[vault.as_bytes()])
+}
+
+#[must_use]
+pub fn pack(vault: VaultId, index: u64, ordinal: u32) -> Vec<u8> {
+    key(
+        PACK,
+        &[vault.as_bytes(), &index.to_be_bytes(), &ordinal.to_be_bytes()],
+    )
+}
+
+#[must_use]
+pub fn pack_place(id: PackId) -> Vec<u8> {
+    key(PACK_PLACE, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn pack_deleted(id: PackId) -> Vec<u8> {
+    key(PACK_DELETED, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn pack_damage_prefix(vault: VaultId) -> Vec<u8> {
+    key(PACK_DAMAGE, &[vault.as_bytes()])
+}
+
+#[must_use]
+pub fn pack_damage(vault: VaultId, id: PackId) -> Vec<u8> {
+    key(PACK_DAMAGE, &[vault.as_bytes(), id.as_bytes()])
+}
+
+#[must_use]
+pub fn root_damage_prefix(source: &SourceRef) -> Vec<u8> {
+    key(ROOT_DAMAGE, &[source.to_string().as_bytes(), &[0]])
+}
+
+#[must_use]
+pub fn root_damage(source: &SourceRef, id: SnapshotId) -> Vec<u8> {
+    key(ROOT_DAMAGE, &[source.to_string().as_bytes(), &[0], id.as_bytes()])
+}
+
+#[must_use]
+pub fn pack_condemned(id: PackId) -> Vec<u8> {
+    key(PACK_CONDEMNED, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn store(id: StoreId) -> Vec<u8> {
+    key(STORE, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn replica(name: &Name) -> Vec<u8> {
+    key(REPLICA, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn replica_damage(store: StoreId, object: &str) -> Vec<u8> {
+    key(REPLICA_DAMAGE, &[store.as_bytes(), object.as_bytes()])
+}
+
+#[must_use]
+pub fn protection(id: SnapshotId) -> Vec<u8> {
+    key(PROTECTION, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn degraded(site: &Name, source: &SourceRef) -> Vec<u8> {
+    key(
+        DEGRADED,
+        &[site.as_str().as_bytes(), &[0], source.to_string().as_bytes()],
+    )
+}
+
+#[must_use]
+pub fn root_forgotten(id: SnapshotId) -> Vec<u8> {
+    key(ROOT_FORGOTTEN, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn pending_root(id: SnapshotId) -> Vec<u8> {
+    key(PENDING_ROOT, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn audit(sequence: u64) -> Vec<u8> {
+    key(AUDIT, &[&(!sequence).to_be_bytes()])
+}
+
+#[must_use]
+pub fn request(id: RequestId) -> Vec<u8> {
+    key(REQUEST, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn request_by_time(at: UnixMillis, id: RequestId) -> Vec<u8> {
+    key(REQUEST_BY_TIME, &[&at.to_be_bytes(), id.as_bytes()])
+}

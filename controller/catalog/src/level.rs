@@ -1,0 +1,143 @@
+//! Cluster levels: which commands need which level, and which level is in force.
+
+use crate::{
+    command::{Command, NewPage},
+    error::{Refusal, Result},
+    model::{CLUSTER_LEVEL, RosterChange, Source},
+    query::Queries,
+    recovery::RecoveryChange,
+};
+use holdfast_core::{ErrorKind, is_range_entry};
+use holdfast_policy::Policy;
+use holdfast_recovery::RecoveryPlan;
+
+/// The level that every controller supports.
+pub const FIRST: u8 = 1;
+/// The level that adds followed sources, range entries and snapshot positions.
+pub const STREAMS: u8 = 2;
+/// The level that adds changes of members' addresses.
+pub const ADDRESSES: u8 = 3;
+/// The level that adds anomaly detection.
+pub const ANOMALIES: u8 = 3;
+/// The level that adds `omit` and `drill.backup` to plans, the options of dumps to drill jobs, and the skipped steps and
+/// snapshots to drill reports.
+pub const DRILL_OPTIONS: u8 = 3;
+
+/// The level at which entries are applied. A single controller always uses the level of its program.
+///
+/// # Errors
+/// When the catalog cannot be read.
+pub fn in_force(view: &impl Queries) -> Result<u8> {
+    Ok(view.roster()?.map_or(CLUSTER_LEVEL, |roster| roster.level))
+}
+
+/// Whether commits are compared with the history of their source. Members of a lower level would apply them differently.
+pub(crate) fn detects_anomalies(view: &impl Queries) -> Result<bool> {
+    Ok(in_force(view)? >= ANOMALIES)
+}
+
+/// Refuses a command that needs a higher level than the one in force.
+pub(crate) fn check(view: &impl Queries, needed: u8) -> Result<Option<Refusal>> {
+    if needed == FIRST {
+        return Ok(None);
+    }
+    let level = in_force(view)?;
+    let feature = if needed == STREAMS {
+        "continuous protection"
+    } else {
+        "this change"
+    };
+    Ok((level < needed).then(|| {
+        Refusal::new(
+            ErrorKind::Conflict,
+            format!(
+                "{feature} needs cluster level {needed}, but this cluster is at level {level}; upgrade \
+                 all controllers, then run: holdfastctl cluster upgrade"
+            ),
+        )
+    }))
+}
+
+impl Command {
+    /// The level below which a leader must not propose this command, because other members would apply it differently.
+    #[must_use]
+    pub fn level(&self) -> u8 {
+        let has_ranges = |page: &NewPage| page.files.iter().any(|file| is_range_entry(&file.name));
+        match self {
+            Self::AppendJournal { page, .. } | Self::TakeOverPage { page, .. } if has_ranges(page) => STREAMS,
+            // An older member cannot decode a log entry that contains such a plan, and a leader cannot read such a document.
+            Self::Recovery(RecoveryChange::Start(run)) if has_drill_options(&run.plan) => DRILL_OPTIONS,
+            Self::Recovery(RecoveryChange::Put { document, .. })
+                if RecoveryPlan::from_json(document).is_ok_and(|plan| has_drill_options(&plan)) =>
+            {
+                DRILL_OPTIONS
+            }
+            Self::PutPolicy { document, .. }
+                if Policy::from_json(document).is_ok_and(|policy| policy.ignore_anomalies) =>
+            {
+                ANOMALIES
+            }
+            Self::TakeBackSnapshot { snapshot, .. } if snapshot.is_assessed || snapshot.anomaly.is_some() => {
+                ANOMALIES
+            }
+            Self::TakeOverSource { findings, .. } if findings.shortfall.anomalies.is_some() => ANOMALIES,
+            other => other.field_level(),
+        }
+    }
+
+    /// The level of the fields that the command sets. `apply` checks only this: an older leader cannot set these fields,
+    /// but it can propose any file name.
+    pub(super) fn field_level(&self) -> u8 {
+        let uses_streams = match self {
+            Self::Roster(RosterChange::SetAddresses { .. }) => return ADDRESSES,
+            Self::PutSource { postgres, .. } => {
+                postgres.as_ref().is_some_and(|spec| spec.streaming.is_some())
+            }
+            Self::PutSourceSpec { spec, .. } => spec.journal.is_some(),
+            Self::CommitSnapshot { snapshot, .. } => snapshot.position.is_some(),
+            Self::TakeBackSnapshot { snapshot, .. } => snapshot.position.is_some(),
+            Self::TakeOverSource { source, .. } => has_stream_fields(source),
+            _ => false,
+        };
+        if uses_streams { STREAMS } else { FIRST }
+    }
+}
+
+fn has_drill_options(plan: &RecoveryPlan) -> bool {
+    !plan.omit.is_empty() || plan.drill.as_ref().is_some_and(|drill| drill.backup.is_some())
+}
+
+fn has_stream_fields(source: &Source) -> bool {
+    let mut journal = source.journal.iter();
+    source.is_followed() || journal.any(|journal| journal.expired.is_some() || journal.deleted.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documents_that_older_members_cannot_read_need_level_3() {
+        let plan = |fields: &str| {
+            let step = r#"{"name":"f","restore":{"source":"a/b","agent":"s","to":"/srv/x"}}"#;
+            let document = format!(r#"{{"kind":"RecoveryPlan","name":"p",{fields}"steps":[{step}]}}"#);
+            RecoveryPlan::from_json(&document).unwrap();
+            let name = "p".parse().unwrap();
+            Command::Recovery(RecoveryChange::Put { name, document }).level()
+        };
+        assert_eq!(plan(""), FIRST);
+        assert_eq!(plan(r#""omit":["a/c"],"#), 3);
+        assert_eq!(plan(r#""drill":{"backup":"random"},"#), 3);
+        let policy = |fields: &str| {
+            let document = format!(r#"{{"kind":"Policy","name":"p"{fields}}}"#);
+            Policy::from_json(&document).unwrap();
+            let command = Command::PutPolicy {
+                name: "p".parse().unwrap(),
+                document,
+                time_zone: "UTC".into(),
+            };
+            command.level()
+        };
+        assert_eq!((policy(""), policy(r#","ignore_anomalies":true"#)), (FIRST, 3));
+    }
+}

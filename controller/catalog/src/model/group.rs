@@ -1,0 +1,197 @@
+//! Groups of sources that are backed up as one recovery point, and their runs. All times are catalog time.
+
+use holdfast_core::{JobId, Name, SnapshotId, SourceRef, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+/// Prefix of [`Group::label`].
+const LABEL: &str = "group/";
+
+/// The settings of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupSpec {
+    /// Its name.
+    pub name: Name,
+    /// The document as applied, as JSON.
+    pub document: String,
+    /// Its sources, in backup order.
+    pub members: Vec<SourceRef>,
+    /// The policy that schedules and expires its runs.
+    pub policy: Option<Name>,
+    /// Longest time from the start of a good run's first snapshot to the end of its last.
+    pub max_spread_ms: u64,
+}
+
+/// A group, and the progress of its schedule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Group {
+    /// Its settings.
+    pub spec: GroupSpec,
+    /// When it was first applied.
+    pub created_at: UnixMillis,
+    /// When its settings last changed.
+    pub changed_at: UnixMillis,
+    /// When it got its policy.
+    pub assigned_at: UnixMillis,
+    /// The time for which its last scheduled run was planned; initially `assigned_at`.
+    pub planned: UnixMillis,
+    /// How often that run has failed.
+    pub failures: u32,
+    /// When it last failed; 0 = it has not.
+    pub failed_at: UnixMillis,
+    /// The number of the last run that ended.
+    pub last_number: u64,
+    /// The run in progress.
+    pub active_run: Option<GroupRunRef>,
+}
+
+impl Group {
+    /// `group/NAME`: the requester of its jobs, and its name in a policy's `spread`.
+    #[must_use]
+    pub fn label(&self) -> String {
+        format!("{LABEL}{}", self.spec.name)
+    }
+
+    /// The group that a label names.
+    #[must_use]
+    pub fn name_in(label: &str) -> Option<Name> {
+        label.strip_prefix(LABEL)?.parse().ok()
+    }
+}
+
+/// Identifies a run. The number alone does not, because both sides of a forced failover can use the same one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupRunRef {
+    /// The group.
+    pub group: Name,
+    /// The run's number.
+    pub number: u64,
+    /// When the run was requested.
+    pub created_at: UnixMillis,
+}
+
+/// How a run ended. Whether it can still be restored is a [`crate::query::groups::Condition`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum GroupRunState {
+    /// A member is being backed up, or waits for its turn.
+    Running,
+    /// All members succeeded within the spread.
+    Good,
+    /// A member did not succeed, or the spread was exceeded.
+    Failed,
+    /// A member's job was cancelled.
+    Cancelled,
+}
+
+/// One backup of all members of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupRun {
+    /// The group.
+    pub group: Name,
+    /// Counts from 1.
+    pub number: u64,
+    /// When it was requested.
+    pub created_at: UnixMillis,
+    /// Who requested it, as in audit records; none for a scheduled run.
+    pub requested_by: Option<String>,
+    /// The group's spread at that time.
+    pub max_spread_ms: u64,
+    /// The group's members at that time, in backup order.
+    pub members: Vec<RunMember>,
+    /// How it ended.
+    pub state: GroupRunState,
+    /// Why it is not good; otherwise empty.
+    pub error: String,
+    /// When the current member's turn began.
+    pub turn_at: UnixMillis,
+    /// When its first snapshot started, which is its recovery point; 0 = it has none.
+    pub started_at: UnixMillis,
+    /// When its last snapshot so far finished; 0 = it has none.
+    pub finished_at: UnixMillis,
+    /// Retention has deleted its snapshots. The record remains while they can be undeleted.
+    pub is_expired: bool,
+}
+
+/// The part of one source in a run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunMember {
+    /// The source.
+    pub source: SourceRef,
+    /// Its backup, once that is queued.
+    pub job: Option<JobId>,
+    /// The snapshot that the backup made. A backup that did not succeed can have one too.
+    pub snapshot: Option<SnapshotId>,
+    /// Why it did not succeed.
+    pub error: Option<String>,
+}
+
+impl RunMember {
+    /// Whether its turn is over.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.snapshot.is_some() || self.error.is_some()
+    }
+}
+
+impl GroupRun {
+    /// Its identity.
+    #[must_use]
+    pub fn id(&self) -> GroupRunRef {
+        GroupRunRef {
+            group: self.group.clone(),
+            number: self.number,
+            created_at: self.created_at,
+        }
+    }
+
+    /// The member whose turn it is.
+    #[must_use]
+    pub fn current(&self) -> Option<&RunMember> {
+        self.members.iter().find(|member| !member.has_ended())
+    }
+
+    /// The time from the start of its first snapshot to the end of its last.
+    #[must_use]
+    pub fn spread_ms(&self) -> u64 {
+        self.finished_at.saturating_sub(self.started_at)
+    }
+}
+
+/// A change to a group or its runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "fields are documented at the records that they fill")]
+pub enum GroupChange {
+    /// Creates or changes a group. A run in progress keeps its members.
+    Put(GroupSpec),
+    /// Deletes a group. Its runs remain, and no longer expire.
+    Delete { name: Name },
+    /// Starts a run: the one planned for that time, or a manual one.
+    Start { name: Name, planned: Option<UnixMillis> },
+    /// Queues the backup of the member whose turn it is.
+    Queue {
+        run: GroupRunRef,
+        source: SourceRef,
+        job: JobId,
+        agent: Name,
+    },
+    /// Fails the member whose turn it is, unless its backup is running.
+    GiveUp {
+        run: GroupRunRef,
+        source: SourceRef,
+        reason: String,
+    },
+    /// Deletes all snapshots of some runs. Refused if anything that the decision rests on has changed.
+    Expire {
+        name: Name,
+        runs: Vec<GroupRunRef>,
+        /// See `GroupQueries::group_settings_times`.
+        settings: (UnixMillis, UnixMillis),
+        /// See `Queries::history_hash`.
+        histories: Vec<(SourceRef, [u8; 32])>,
+        undo_ms: u64,
+    },
+    /// Creates a group from a copy of an earlier catalog, unless it exists.
+    Import(GroupSpec),
+    /// Adds a run from such a copy, unless it is known or none of its snapshots is.
+    ImportRun(Box<GroupRun>),
+}

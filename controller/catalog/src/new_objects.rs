@@ -1,0 +1,29 @@
+//! Which packs and roots a command registers. In a cluster they are mirrored before the command is proposed.
+
+use crate::{command::Command, model::RosterChange};
+use holdfast_store::ObjectKind;
+
+impl Command {
+    /// The objects that every in-sync member must hold once this command is applied. The roots of commits and journal
+    /// appends are not listed, because they travel inside the entry.
+    #[must_use]
+    pub fn new_objects(&self) -> Vec<ObjectKind> {
+        match self {
+            Self::RegisterPacks { packs, whole, .. } => {
+                let new = packs.iter().map(|new| new.pack);
+                new.chain(whole.iter().copied()).map(ObjectKind::Pack).collect()
+            }
+            Self::GcRegister { packs, .. } | Self::TakeBackPacks { packs } => {
+                packs.iter().map(|new| ObjectKind::Pack(new.pack)).collect()
+            }
+            Self::NoteRootDamage { intact, .. } => intact
+                .iter()
+                .map(|(vault, id)| ObjectKind::Root(*vault, *id))
+                .collect(),
+            Self::TakeBackSnapshot { snapshot, .. } => vec![ObjectKind::Root(snapshot.vault, snapshot.id)],
+            Self::TakeOverPage { vault, page, .. } => vec![ObjectKind::Root(*vault, page.id)],
+            Self::Roster(RosterChange::RootStored { vault, id }) => vec![ObjectKind::Root(*vault, *id)],
+            _ => Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Queries for groups and their runs.
+
+use super::Queries;
+use crate::{
+    error::Result,
+    keys,
+    kv::{Read, decode},
+    model::{Group, GroupRun, GroupRunRef, GroupRunState, Snapshot, SnapshotState, Verdict},
+};
+use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis};
+
+/// Whether a run can be restored now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    /// It has not ended.
+    Running,
+    /// It can be restored.
+    Good,
+    /// It can be restored, but some data may be corrupt or missing.
+    Suspect,
+    /// It was good, but a snapshot has been deleted or cannot be used.
+    Incomplete,
+    /// It was never good.
+    Failed,
+    /// It was cancelled.
+    Cancelled,
+    /// Retention has deleted it.
+    Expired,
+}
+
+impl Condition {
+    /// Whether a restore may select the run.
+    #[must_use]
+    pub fn is_restorable(self) -> bool {
+        matches!(self, Self::Good | Self::Suspect)
+    }
+
+    /// The name in the API.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Good => "good",
+            Self::Suspect => "suspect",
+            Self::Incomplete => "incomplete",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+            Self::Expired => "expired",
+        }
+    }
+}
+
+/// A run, compared with the current state of its snapshots.
+#[derive(Debug, Clone)]
+pub struct InspectedRun {
+    /// The record.
+    pub run: GroupRun,
+    /// Its condition.
+    pub condition: Condition,
+    /// Why it is not good; otherwise empty.
+    pub reason: String,
+    /// Its visible snapshots, in member order.
+    pub snapshots: Vec<Snapshot>,
+}
+
+/// Typed queries for groups.
+pub trait GroupQueries: Queries {
+    /// A group.
+    fn group(&self, name: &Name) -> Result<Option<Group>> {
+        self.record(&keys::group(name))
+    }
+
+    /// All groups by name.
+    fn groups(&self) -> Result<Vec<Group>> {
+        self.all(&[keys::GROUP])
+    }
+
+    /// The group of which a source is a member.
+    fn group_of(&self, source: &SourceRef) -> Result<Option<Group>> {
+        match self.record::<Name>(&keys::group_member(source))? {
+            Some(name) => self.group(&name),
+            None => Ok(None),
+        }
+    }
+
+    /// A source's group, if both have the same policy. Such a source has no scheduled backups besides the group's.
+    fn scheduling_group(&self, source: &SourceRef) -> Result<Option<Group>> {
+        let Some(group) = self.group_of(source)? else {
+            return Ok(None);
+        };
+        let own = self.source_plan(source)?.map(|plan| plan.policy);
+        Ok((own.is_some() && own == group.spec.policy).then_some(group))
+    }
+
+    /// The name that determines a source's offset within its policy's `spread`.
+    fn spread_name(&self, source: &SourceRef) -> Result<String> {
+        let group = self.scheduling_group(source)?;
+        Ok(group.map_or_else(|| source.to_string(), |group| group.label()))
+    }
+
+    /// When a group and its policy last changed.
+    fn group_settings_times(&self, group: &Group) -> Result<(UnixMillis, UnixMillis)> {
+        let policy = group.spec.policy.as_ref().map(|name| self.policy(name));
+        let policy = policy.transpose()?.flatten();
+        Ok((group.changed_at, policy.map_or(0, |policy| policy.changed_at)))
+    }
+
+    /// A run.
+    fn group_run(&self, id: &GroupRunRef) -> Result<Option<GroupRun>> {
+        self.record(&keys::group_run(&id.group, id.number, id.created_at))
+    }
+
+    /// The runs of a group, newest first. They outlive the group.
+    fn group_runs(&self, name: &Name) -> Result<Vec<GroupRun>> {
+        self.all(&keys::group_run_prefix(name))
+    }
+
+    /// The run to which a snapshot belongs.
+    fn run_of_snapshot(&self, snapshot: SnapshotId) -> Result<Option<GroupRun>> {
+        match self.record::<GroupRunRef>(&keys::group_snapshot(snapshot))? {
+            Some(id) => self.group_run(&id),
+            None => Ok(None),
+        }
+    }
+
+    /// The newest run of a group that satisfies `fits`.
+    fn find_group_run(
+        &self,
+        name: &Name,
+        fits: impl Fn(&InspectedRun) -> bool,
+    ) -> Result<Option<InspectedRun>> {
+        let mut found = None;
+        self.scan(&keys::group_run_prefix(name), |_, value| {
+            found = Some(self.inspect_group_run(decode(value)?)?).filter(&fits);
+            Ok(found.is_none())
+        })?;
+        Ok(found)
+    }
+
+    /// The newest restorable run that finished at or before `at`, with its snapshots in member order.
+    fn good_group_run(
+        &self,
+        name: &Name,
+        at: Option<UnixMillis>,
+    ) -> Result<Option<(GroupRun, Vec<Snapshot>)>> {
+        let found = self.find_group_run(name, |found| {
+            found.condition.is_restorable() && at.is_none_or(|at| found.run.finished_at <= at)
+        })?;
+        Ok(found.map(|found| (found.run, found.snapshots)))
+    }
+
+    /// Determines the condition of a run. It is not stored, so that an undeleted or repaired snapshot counts at once.
+    fn inspect_group_run(&self, run: GroupRun) -> Result<InspectedRun> {
+        let (mut snapshots, mut defect, mut doubt) = (Vec::new(), None, None);
+        for member in &run.members {
+            let (source, Some(id)) = (&member.source, member.snapshot) else {
+                continue;
+            };
+            let found = self
+                .snapshot(id)?
+                .filter(|found| found.state == SnapshotState::Visible && found.source == *source);
+            let Some(snapshot) = found else {
+                defect = Some(format!("snapshot {id} of {source} was deleted"));
+                continue;
+            };
+            let lost_since = self.source_plan(source)?.and_then(|plan| plan.lost_since);
+            let losses = self.shortfall(source)?.losses;
+            if self.root_damage(source, id)?.is_some() {
+                defect = Some(format!("snapshot {id} of {source} is corrupt"));
+            } else if lost_since.is_some_and(|since| since <= snapshot.finished_at) {
+                defect = Some(format!("snapshot {id} of {source} is missing most of its files"));
+            } else if let Some(loss) = losses.iter().find(|loss| loss.since <= snapshot.finished_at) {
+                doubt = Some(format!("{source} is missing most files of {:?}", loss.path));
+            } else if let Some(anomaly) = snapshot.anomaly {
+                doubt = Some(format!("snapshot {id} of {source} has an anomaly: {anomaly}"));
+            } else if (snapshot.last_test.as_ref()).is_some_and(|test| test.verdict == Verdict::Failed) {
+                doubt = Some(format!("snapshot {id} of {source} failed its test restore"));
+            } else if !self
+                .page(&keys::pack_damage_prefix(snapshot.vault), None, 1)?
+                .is_empty()
+            {
+                // The catalog does not record which snapshots need a pack.
+                doubt = Some(format!(
+                    "the vault of {source} has corrupt or missing packs; `holdfastctl verify --read-data` lists \
+                     the affected snapshots"
+                ));
+            }
+            snapshots.push(snapshot);
+        }
+        let (condition, reason) = match (run.state, defect, doubt) {
+            _ if run.is_expired && snapshots.is_empty() => (Condition::Expired, String::new()),
+            (GroupRunState::Running, ..) => (Condition::Running, String::new()),
+            (GroupRunState::Failed, ..) => (Condition::Failed, run.error.clone()),
+            (GroupRunState::Cancelled, ..) => (Condition::Cancelled, run.error.clone()),
+            (GroupRunState::Good, Some(defect), _) => (Condition::Incomplete, defect),
+            (GroupRunState::Good, None, Some(doubt)) => (Condition::Suspect, doubt),
+            (GroupRunState::Good, None, None) => (Condition::Good, String::new()),
+        };
+        Ok(InspectedRun {
+            run,
+            condition,
+            reason,
+            snapshots,
+        })
+    }
+}
+
+impl<R: Read> GroupQueries for R {}

@@ -1,0 +1,313 @@
+//! Starting a node: open its storage, found or rejoin its cluster, keep its log short.
+
+use super::{
+    catalog::Catalog,
+    machine::Machine,
+    network::Peers,
+    storage::LogStore,
+    time::CatalogTime,
+    types::{Raft, TypeConfig},
+};
+use crate::{
+    Actor, Command, Queries,
+    apply::clock::undoes,
+    error::{Error, Result},
+    model::Meta,
+};
+use holdfast_core::{Clock, message};
+use openraft::{BasicNode, Config, RaftNetworkFactory, SnapshotPolicy};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+
+/// Heartbeats of a leader, milliseconds. Generous: an fsync may take hundreds of them on a bad day.
+const HEARTBEAT_MS: u64 = 500;
+/// A voter refuses candidates for this long after a heartbeat. Reads do not rely on it. openraft uses the same
+/// value as the timeout of a vote, which takes the voter two syncs.
+pub const LEASE_MS: u64 = 1200;
+/// Entries kept behind a snapshot, for followers that are a little behind. openraft also keeps those that it is sending.
+const ENTRIES_KEPT: u64 = 256;
+/// How long the daily purge waits for followers, which would otherwise need a snapshot.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A snapshot is built when this many bytes of entries were written since the last.
+pub const SNAPSHOT_LOG_BYTES: u64 = 32 << 20;
+/// And after this time, if anything was; then no entry is kept: what the catalog forgot, such as keys that were wrapped for joining
+/// hosts, leaves the log.
+const SNAPSHOT_EVERY: Duration = Duration::from_secs(24 * 3600);
+/// A snapshot that takes longer to build is not waited for.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A node alone leads within this time.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How to start a node.
+pub struct NodeOptions {
+    /// Its id in the cluster.
+    pub id: u64,
+    /// Where others reach it, `host:port`.
+    pub address: String,
+    /// Bytes of entries between snapshots.
+    pub snapshot_log_bytes: u64,
+    /// Time.
+    pub clock: Arc<dyn Clock>,
+}
+
+/// A running node.
+pub struct Node {
+    catalog: Catalog,
+    log: LogStore,
+    machine: Machine,
+    tasks: [tokio::task::JoinHandle<()>; 2],
+}
+
+impl Node {
+    /// Opens what is under `data_dir` and starts the node. With `seed`, a node without any state founds a cluster
+    /// of its own; without, it waits to be added to one.
+    ///
+    /// # Errors
+    /// `Corrupt` when state is damaged beyond what the node mends itself; `Conflict` when the state is another
+    /// cluster's.
+    pub async fn start(data_dir: &Path, options: NodeOptions, seed: Option<Meta>) -> Result<Self> {
+        Self::start_with(data_dir, options, seed, Peers).await
+    }
+
+    /// The same, with a transport to other nodes.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_with(
+        data_dir: &Path,
+        options: NodeOptions,
+        seed: Option<Meta>,
+        network: impl RaftNetworkFactory<TypeConfig>,
+    ) -> Result<Self> {
+        let (raft_dir, catalog_dir, snapshot_dir) = (
+            data_dir.join("raft"),
+            data_dir.join("catalog"),
+            data_dir.join("snapshots"),
+        );
+        // Both read whole files.
+        let (mut log, mut machine) = tokio::task::spawn_blocking(move || -> Result<_> {
+            Ok((
+                LogStore::open(&raft_dir)?,
+                Machine::open(&catalog_dir, &snapshot_dir)?,
+            ))
+        })
+        .await
+        .map_err(|e| Error::Internal(e.to_string()))??;
+        log.demote(options.id);
+        let needs_snapshot = machine.defer_snapshot(log.purged())?;
+        let (last_time, leap) = (machine.store().catalog_time()?, machine.store().clock_leap()?);
+        let last_time = if undoes(leap, last_time, options.clock.wall()) {
+            tracing::warn!(
+                "the clock was ahead when the last entries were written; resetting catalog time to the clock"
+            );
+            0
+        } else {
+            last_time
+        };
+        let time = Arc::new(CatalogTime::new(options.clock, last_time));
+        machine.keep_time(time.clone());
+
+        let config = Config {
+            cluster_name: "holdfast".into(),
+            heartbeat_interval: HEARTBEAT_MS,
+            // openraft has no pre-vote, so `cluster::election` starts elections.
+            enable_elect: false,
+            election_timeout_min: LEASE_MS - 1,
+            election_timeout_max: LEASE_MS,
+            // By bytes, not by entries: see `build_snapshots`.
+            snapshot_policy: SnapshotPolicy::Never,
+            max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+            ..Config::default()
+        };
+        let config = Arc::new(config.validate().map_err(|e| Error::Internal(e.to_string()))?);
+        let raft = Raft::new(options.id, config, network, log.clone(), machine.clone())
+            .await
+            .map_err(stopped)?;
+        if needs_snapshot {
+            raft.trigger().snapshot().await.map_err(stopped)?;
+        }
+        if seed.is_some() && !raft.is_initialized().await.map_err(stopped)? {
+            let members = BTreeMap::from([(options.id, BasicNode::new(options.address))]);
+            raft.initialize(members)
+                .await
+                .map_err(|e| Error::Unavailable(e.to_string()))?;
+        } else {
+            elect_alone(&raft, options.id).await?;
+        }
+        let catalog = Catalog::new(
+            raft.clone(),
+            machine.store().clone(),
+            machine.applied(),
+            time,
+            log.clone(),
+        );
+        let snapshots = tokio::spawn(build_snapshots(
+            raft.clone(),
+            log.clone(),
+            machine.applied(),
+            options.snapshot_log_bytes,
+        ));
+        let node = Self {
+            catalog,
+            log,
+            machine,
+            tasks: [snapshots, tokio::spawn(stop_when_broken(raft.clone()))],
+        };
+        if let Some(meta) = seed {
+            node.found(&raft, meta).await?;
+        }
+        Ok(node)
+    }
+
+    async fn found(&self, raft: &Raft, meta: Meta) -> Result<()> {
+        raft.wait(Some(LEADER_TIMEOUT))
+            .metrics(|metrics| metrics.current_leader.is_some(), "a leader")
+            .await
+            .map_err(|e| Error::Unavailable(e.to_string()))?;
+        match self.catalog.view().meta()? {
+            Some(there) if there.cluster == meta.cluster => Ok(()),
+            // Says so when it is another cluster's.
+            _ => self
+                .catalog
+                .propose(Actor::System, None, Command::Init { meta })
+                .await
+                .map(|_| ()),
+        }
+    }
+
+    /// The handle for everything else.
+    #[must_use]
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    /// The log below, for metrics.
+    #[must_use]
+    pub fn log(&self) -> &LogStore {
+        &self.log
+    }
+
+    /// The state machine below, for metrics.
+    #[must_use]
+    pub fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// Stops the node; everything acknowledged is on disk already.
+    pub async fn shutdown(self) {
+        self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
+        if let Err(e) = self.catalog.raft().shutdown().await {
+            tracing::warn!(error = %e, "the Raft node did not shut down cleanly");
+        }
+        // They hold the catalog until they are gone.
+        for task in self.tasks {
+            let _ = task.await;
+        }
+    }
+}
+
+/// A single voter need not wait for an election timeout: nobody else could lead.
+async fn elect_alone(raft: &Raft, id: u64) -> Result<()> {
+    let is_alone = raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([id]));
+    if is_alone.await.map_err(stopped)? {
+        raft.trigger().elect().await.map_err(stopped)?;
+    }
+    Ok(())
+}
+
+/// Builds a snapshot whenever enough bytes of entries were written; openraft then purges the log behind it.
+async fn build_snapshots(
+    raft: Raft,
+    log: LogStore,
+    mut applied: tokio::sync::watch::Receiver<u64>,
+    every_bytes: u64,
+) {
+    // What an earlier process left in the log counts too.
+    let mut since = log.written_bytes();
+    let mut carried = log.len_bytes();
+    let mut built = tokio::time::Instant::now();
+    while applied.changed().await.is_ok() {
+        let written = log.written_bytes();
+        let is_daily = built.elapsed() >= SNAPSHOT_EVERY;
+        if written - since + carried < every_bytes && !is_daily {
+            continue;
+        }
+        let asked = if is_daily {
+            let index = *applied.borrow();
+            clear_log(&raft, index).await
+        } else {
+            raft.trigger().snapshot().await
+        };
+        if let Err(e) = asked {
+            tracing::warn!(error = %e, "cannot request a catalog snapshot");
+            return;
+        }
+        since = written;
+        carried = 0;
+        built = tokio::time::Instant::now();
+    }
+}
+
+/// Builds a snapshot and forgets all entries up to the one that was applied last. A follower that still needs one gets the snapshot.
+pub(crate) async fn clear_log(
+    raft: &Raft,
+    applied: u64,
+) -> std::result::Result<(), openraft::error::Fatal<u64>> {
+    raft.trigger().snapshot().await?;
+    let built = raft
+        .wait(Some(SNAPSHOT_TIMEOUT))
+        .metrics(
+            |metrics| metrics.snapshot.is_some_and(|last| last.index >= applied),
+            "a snapshot",
+        )
+        .await;
+    match built {
+        Ok(_) => {
+            let wait = raft.wait(Some(FOLLOWER_TIMEOUT));
+            let replicated = wait.metrics(
+                |metrics| {
+                    metrics
+                        .replication
+                        .iter()
+                        .flatten()
+                        .all(|(_, matched)| matched.is_some_and(|id| id.index >= applied))
+                },
+                "followers",
+            );
+            if replicated.await.is_err() {
+                tracing::debug!("a follower will need a snapshot");
+            }
+            raft.trigger().purge_log(applied).await
+        }
+        Err(error) => {
+            tracing::warn!(%error, "old Raft log entries are retained for another day");
+            Ok(())
+        }
+    }
+}
+
+/// A node whose storage failed or whose core panicked cannot recover; a new process checks and repairs what is on disk.
+async fn stop_when_broken(raft: Raft) {
+    if let Some(error) = failure(&raft).await {
+        tracing::error!(%error, "the Raft node failed; exiting");
+        message!("holdfast-controller: the Raft node failed; exiting: {error}");
+        std::process::abort();
+    }
+}
+
+/// Waits until the Raft core has ended, and returns why; none after a shutdown.
+async fn failure(raft: &Raft) -> Option<openraft::error::Fatal<u64>> {
+    // A panic closes the channel without a last report, so only a call to the core reveals the cause.
+    let _ = raft
+        .metrics()
+        .wait_for(|metrics| metrics.running_state.is_err())
+        .await;
+    let error = raft.with_raft_state(|_| ()).await.err();
+    error.filter(|error| *error != openraft::error::Fatal::Stopped)
+}
+
+fn stopped(error: openraft::error::Fatal<u64>) -> Error {
+    Error::Unavailable(format!("the Raft node stopped: {error}"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,506 @@
+//! Verdicts and retention over histories of backups, failures and policy changes.
+
+mod histories;
+
+use super::*;
+use crate::catalog::model::{
+    FileCount, Findings, Now, PolicyChange, PostgresSpec, Snapshot, Source, SourceSpec,
+};
+use crate::{
+    health::{
+        Protection::{self, *},
+        protection::{Copies, Evidence},
+    },
+    policies::Policies,
+    scheduling::waits_for_window,
+};
+
+const HOUR: u64 = 3_600_000;
+const DAILY: &str = r#""schedule":"0 1 * * *""#;
+/// Files on the second of two disks.
+const PHOTOS: u64 = 400;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Run {
+    Complete,
+    Partial,
+    Unmounted,
+    Failed,
+}
+
+/// One source with policy `p`. A database has the second member `web2`.
+struct Scene {
+    world: World,
+    is_database: bool,
+    is_mounted: bool,
+    copies: Copies,
+    jobs: u8,
+}
+
+impl Scene {
+    fn new(is_database: bool, policy: &str) -> Self {
+        let mut world = World::new();
+        members::join(&mut world, "web2", VAULT);
+        let mut scene = Self {
+            world,
+            is_database,
+            is_mounted: true,
+            copies: Copies::Complete,
+            jobs: 0,
+        };
+        scene.policy(policy);
+        scene.assign(PolicyChange::Is(name("p")));
+        scene
+    }
+
+    fn policy(&mut self, settings: &str) {
+        self.world.ok(Command::PutPolicy {
+            name: name("p"),
+            document: format!(r#"{{"kind":"Policy","name":"p",{settings}}}"#),
+            time_zone: "UTC".into(),
+        });
+    }
+
+    fn put(&mut self, source: SourceRef, members: &[&str], policy: PolicyChange) -> Reply {
+        self.world.system(Command::PutSource {
+            source,
+            document: "{}".into(),
+            files: (!self.is_database).then(|| FilesSpec {
+                roots: vec!["/etc".into(), "/photos".into()],
+                ..FilesSpec::default()
+            }),
+            postgres: self.is_database.then(|| PostgresSpec {
+                cluster: name("main"),
+                fast_checkpoint: true,
+                members: members.iter().copied().map(name).collect(),
+                streaming: None,
+            }),
+            limits: HostLimits::default(),
+            policy,
+        })
+    }
+
+    fn assign(&mut self, policy: PolicyChange) -> Reply {
+        self.put(source(), &["web2"], policy)
+    }
+
+    fn source(&self) -> Source {
+        self.world.kv.source(&source()).unwrap().unwrap()
+    }
+
+    fn snapshots(&self) -> Vec<Snapshot> {
+        let mut all = self.world.kv.snapshots_of(&source(), None, 1000).unwrap().items;
+        all.retain(|snapshot| snapshot.state == SnapshotState::Visible);
+        all
+    }
+
+    /// Advances the clock and records deadlines as the scheduler does.
+    fn pass(&mut self, hours: u64) {
+        self.world.time += hours * HOUR;
+        self.world.elapsed = hours * HOUR;
+        self.world.ok(Command::Tick { free: None });
+        let policies = Policies::read(&self.world.kv).unwrap();
+        let outlook = outlook(&self.world.kv, &policies, &self.source(), self.world.time).unwrap();
+        if let Some(deadline) = outlook.and_then(|outlook| outlook.deadline_to_fix) {
+            self.world.ok(Command::FixDeadline {
+                source: source(),
+                deadline,
+            });
+        }
+    }
+
+    fn delete_first_host(&mut self) {
+        self.world.system(Command::DeleteAgent {
+            agent: name("web1"),
+            keep_until: self.world.time + 1000 * HOUR,
+            is_chosen: false,
+        });
+    }
+
+    /// Queues a backup for the first member that still exists.
+    fn queue(&mut self) -> Option<(JobId, Name)> {
+        let exists = |agent: &&Name| self.world.kv.agent(agent).unwrap().is_some();
+        let member = self.source().agents().find(exists)?.clone();
+        self.jobs += 1;
+        let (job, source, agent) = (JobId([self.jobs; 16]), source(), member.clone());
+        self.world.ok(match self.world.kv.source_plan(&source).unwrap() {
+            Some(_) => Command::RunPlanned {
+                job,
+                source,
+                agent,
+                planned: self.world.time,
+            },
+            None => Command::CreateJob {
+                job,
+                source,
+                agent,
+                work: JobWork::Backup,
+            },
+        });
+        Some((job, member))
+    }
+
+    fn back_up(&mut self, run: Run, hours: u64) {
+        let Some((job, member)) = self.queue() else {
+            return;
+        };
+        self.world.ok(Command::StartJob { job, attempt: 1 });
+        let mut open = open(self.jobs, 1);
+        if let Command::OpenSession { agent, .. } = &mut open {
+            *agent = member;
+        }
+        self.world.ok(open);
+        let mut commit = commit(SessionId(job.0), self.world.index, self.world.index);
+        self.pass(hours);
+        self.world.time += 1;
+        if run == Run::Failed {
+            self.world.ok(finish(job, JobState::Failed));
+            return;
+        }
+        if let Command::CommitSnapshot { snapshot, .. } = &mut commit {
+            let is_mounted = run != Run::Unmounted || self.is_database;
+            // An agent notices a loss only in the first backup after it.
+            let is_lost = std::mem::replace(&mut self.is_mounted, is_mounted) && !is_mounted;
+            snapshot.partial = run == Run::Partial || is_lost;
+            snapshot.stats.files = 100 + PHOTOS * u64::from(is_mounted);
+            snapshot.file_counts = vec![FileCount {
+                path: "/photos".into(),
+                files: PHOTOS * u64::from(is_mounted || is_lost),
+                is_lost,
+            }];
+        }
+        self.world.ok(commit);
+        self.world.ok(finish(job, JobState::Succeeded));
+    }
+
+    fn apply_retention(&mut self) {
+        let kv = &self.world.kv;
+        let now = Now {
+            date: self.world.time,
+            counted: kv.counted_time().unwrap(),
+        };
+        let policies = Policies::read(kv).unwrap();
+        let plan = retention(kv, &source(), policies.get(&name("p")).unwrap(), now).unwrap();
+        // The catalog refuses a plan that would delete the last complete snapshot.
+        self.world.system(Command::DeleteByPolicy {
+            source: source(),
+            snapshots: plan.going().map(|snapshot| snapshot.id).collect(),
+            history: plan.history,
+            undo_ms: HOUR,
+        });
+    }
+
+    /// Imports the source of another catalog and its snapshots.
+    fn take_over(&mut self, old: &Self) {
+        let kv = &old.world.kv;
+        self.world.elapsed = old.world.time - self.world.time;
+        self.world.time = old.world.time;
+        self.world.ok(Command::TakeOverSource {
+            agent: Box::new(kv.agent(&name("web1")).unwrap().unwrap()),
+            is_retired: false,
+            source: Box::new(old.source()),
+            policy: Some(name("p")),
+            findings: Box::new(Findings {
+                shortfall: kv.shortfall(&source()).unwrap(),
+                plan: kv.source_plan(&source()).unwrap(),
+            }),
+        });
+        for snapshot in old.snapshots() {
+            self.world.ok(Command::TakeBackSnapshot {
+                as_of_index: self.world.index,
+                snapshot: Box::new(snapshot),
+            });
+        }
+        self.jobs = old.jobs;
+    }
+
+    fn state(&self) -> Protection {
+        let (kv, source, now) = (&self.world.kv, self.source(), self.world.time);
+        let policies = Policies::read(kv).unwrap();
+        let outlook = outlook(kv, &policies, &source, now).unwrap();
+        let evidence = Evidence::read(kv, &source, outlook.as_ref(), self.copies.clone(), None).unwrap();
+        let (state, reason) = evidence.verdict(now);
+        assert_eq!(reason.is_empty(), state == Protected, "{state:?}: {reason}");
+        state
+    }
+}
+
+#[test]
+fn only_a_restorable_snapshot_protects() {
+    for (is_database, run, expected) in [
+        (false, Run::Complete, Protected),
+        (false, Run::Partial, Protected),
+        (false, Run::Failed, AtRisk),
+        (true, Run::Complete, Protected),
+        (true, Run::Partial, AtRisk),
+    ] {
+        let mut scene = Scene::new(is_database, DAILY);
+        assert_eq!(scene.state(), Pending);
+        scene.back_up(run, 0);
+        assert_eq!(scene.state(), expected, "{is_database} {run:?}");
+    }
+}
+
+#[test]
+fn an_edit_that_may_add_data_needs_a_backup() {
+    let files = |exclude: &[&str], cross_mounts| Command::PutSource {
+        source: source(),
+        document: "{}".into(),
+        files: Some(FilesSpec {
+            roots: vec!["/etc".into()],
+            exclude: exclude.iter().map(ToString::to_string).collect(),
+            cross_mounts,
+            ..FilesSpec::default()
+        }),
+        postgres: None,
+        limits: HostLimits::default(),
+        policy: PolicyChange::Keep,
+    };
+    let other = |kind, settings: &str, document: &str| Command::PutSourceSpec {
+        source: source(),
+        document: document.into(),
+        spec: SourceSpec {
+            kind: name(kind),
+            settings: settings.into(),
+            members: Vec::new(),
+            journal: None,
+        },
+        limits: HostLimits::default(),
+        policy: PolicyChange::Keep,
+    };
+    let mut scene = Scene::new(false, DAILY);
+    for (edit, expected) in [
+        (files(&["*.log"], false), Protected),
+        (files(&["*.log", "!a.log"], false), Pending),
+        (files(&["*.log"], false), Protected),
+        (files(&[], false), Pending),
+        (files(&[], true), Pending),
+        (other("command", "{}", "{}"), Pending),
+        (other("redis", "{}", "{}"), Pending),
+        (other("redis", "{}", r#"{"limits":{}}"#), Protected),
+        (other("redis", r#"{"instance":"b"}"#, "{}"), Pending),
+    ] {
+        scene.back_up(Run::Complete, 0);
+        assert_eq!(scene.state(), Protected);
+        scene.world.ok(edit.clone());
+        assert_eq!(scene.state(), expected, "{edit:?}");
+    }
+}
+
+#[test]
+fn a_takeover_resolves_no_problem() {
+    let unmount: fn(&mut Scene) = |old| old.back_up(Run::Unmounted, 1);
+    let delay: fn(&mut Scene) = |old| {
+        old.pass(31);
+        old.policy(r#""schedule":"@yearly""#);
+    };
+    for (problem, is_known) in [(unmount, false), (unmount, true), (delay, false), (delay, true)] {
+        let mut old = Scene::new(false, DAILY);
+        old.back_up(Run::Complete, 1);
+        problem(&mut old);
+        let mut new = Scene::new(false, r#""schedule":"@yearly""#);
+        if !is_known {
+            new.world.ok(Command::DeleteSource { source: source() });
+        }
+        new.take_over(&old);
+        assert_eq!([old.state(), new.state()], [AtRisk, AtRisk]);
+        new.back_up(Run::Complete, 1);
+        assert_eq!(new.state(), Protected);
+    }
+
+    // Later snapshots of the old controller lack data that the source has here.
+    let (mut old, mut new) = (Scene::new(true, DAILY), Scene::new(false, DAILY));
+    old.back_up(Run::Complete, 1);
+    new.take_over(&old);
+    assert_eq!(new.state(), Pending);
+}
+
+#[test]
+fn only_a_backup_ends_lateness() {
+    let mut scene = Scene::new(false, DAILY);
+    scene.back_up(Run::Complete, 1);
+    scene.pass(31);
+    scene.policy(r#""schedule":"@yearly""#);
+    assert_eq!(scene.state(), AtRisk);
+    for change in [PolicyChange::Is(name("standard")), PolicyChange::None] {
+        scene.assign(change);
+        assert_eq!(scene.state(), AtRisk);
+    }
+    scene.back_up(Run::Complete, 0);
+    assert_eq!(scene.state(), Manual);
+}
+
+#[test]
+fn a_changed_schedule_gets_time_for_one_run() {
+    let mut scene = Scene::new(false, DAILY);
+    scene.back_up(Run::Complete, 1);
+    scene.pass(12);
+    scene.policy(r#""schedule":"0 3 * * *""#);
+    scene.pass(15);
+    assert_eq!(scene.state(), Pending);
+    scene.policy(r#""schedule":"0 2 * * *""#);
+    scene.pass(6);
+    assert_eq!(scene.state(), AtRisk);
+}
+
+#[test]
+fn a_follower_needs_a_predecessor_that_can_run() {
+    let mut scene = Scene::new(false, r#""run_after":"web1/dump""#);
+    scene.back_up(Run::Complete, 0);
+    assert_eq!(scene.state(), AtRisk);
+    for (policy, expected) in [
+        (PolicyChange::None, Manual),
+        (PolicyChange::Is(name("p")), AtRisk),
+        (PolicyChange::Is(name("standard")), Protected),
+    ] {
+        scene.put("web1/dump".parse().unwrap(), &[], policy);
+        assert_eq!(scene.state(), expected);
+    }
+    scene.pass(48);
+    assert_eq!(scene.state(), AtRisk);
+}
+
+#[test]
+fn a_source_lives_while_any_member_does() {
+    let mut scene = Scene::new(true, DAILY);
+    scene.delete_first_host();
+    scene.back_up(Run::Complete, 0);
+    assert_eq!(scene.state(), Protected);
+    scene.pass(2000);
+    assert_eq!(scene.state(), AtRisk);
+    scene.put(source(), &[], PolicyChange::Keep);
+    assert_eq!(scene.state(), Retired);
+    let kept = scene.world.kv.retirement(&source()).unwrap().unwrap();
+    assert_eq!(kept.until, scene.world.time + 1000 * HOUR);
+}
+
+#[test]
+fn a_waiting_backup_moves_to_another_member() {
+    let mut scene = Scene::new(true, DAILY);
+    let (job, _) = scene.queue().unwrap();
+    let to = |agent, attempt| Command::MoveJob {
+        job,
+        attempt,
+        agent: name(agent),
+    };
+    let world = &mut scene.world;
+    world.refused(ErrorKind::Conflict, to("stranger", 1));
+    world.ok(to("web2", 1));
+    let queued = |agent| world.kv.active_jobs(Some(&name(agent))).unwrap().len();
+    assert_eq!(["web1", "web2"].map(queued), [0, 1]);
+    world.refused(ErrorKind::Conflict, Command::StartJob { job, attempt: 1 });
+    world.ok(Command::StartJob { job, attempt: 2 });
+    world.refused(ErrorKind::Conflict, to("web1", 2));
+}
+
+#[test]
+fn a_scheduled_backup_waits_for_its_window() {
+    let mut scene = Scene::new(false, r#""window":"00:00-03:00""#);
+    let (job, _) = scene.queue().unwrap();
+    let job = scene.world.kv.job(job).unwrap().unwrap();
+    let waits = |hour| waits_for_window(&scene.world.kv, &job, hour * HOUR).unwrap();
+    assert_eq!([1, 11, 25].map(waits), [false, true, false]);
+}
+
+#[test]
+fn the_last_copy_of_an_unmounted_disk_is_retained_until_the_loss_is_accepted() {
+    for first in [Run::Complete, Run::Partial] {
+        let mut scene = Scene::new(false, &format!(r#"{DAILY},"keep":{{"last":2}}"#));
+        let has_photos = |scene: &Scene| {
+            scene
+                .snapshots()
+                .iter()
+                .any(|snapshot| snapshot.stats.files > PHOTOS)
+        };
+        scene.back_up(first, 0);
+        for _ in 0..10 {
+            scene.back_up(Run::Unmounted, 24);
+            scene.apply_retention();
+            assert_eq!((scene.state(), has_photos(&scene)), (AtRisk, true));
+        }
+        scene.world.ok(Command::AcceptChange { source: source() });
+        scene.back_up(Run::Unmounted, 24);
+        scene.apply_retention();
+        assert_eq!((scene.state(), has_photos(&scene)), (Protected, false));
+    }
+}
+
+#[test]
+fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_an_intact_one() {
+    let mut scene = Scene::new(true, &format!(r#"{DAILY},"keep":{{"last":1,"at_least":1}}"#));
+    scene.back_up(Run::Complete, 0);
+    scene.back_up(Run::Complete, 48);
+    assert_eq!(scene.state(), Protected);
+    let mut newest = scene.snapshots().remove(0);
+    let test = serde_json::json!({
+        "job": newest.job, "snapshot": newest.id, "agent": "web1", "verdict": "failed", "at": 0, "duration_ms": 0,
+        "recovered": null, "databases": 0, "tables": 0, "rows": 0, "findings": 1, "not_run": [],
+    });
+    newest.last_test = serde_json::from_value(test).unwrap();
+    let mut txn = Txn::new(&scene.world.kv);
+    txn.put(crate::catalog::keys::snapshot(newest.id), &newest)
+        .unwrap();
+    let (changes, hash) = txn.finish(scene.world.hash).unwrap();
+    scene.world.kv.write(changes);
+    scene.world.hash = hash;
+    scene.apply_retention();
+    assert_eq!((scene.state(), scene.snapshots().len()), (AtRisk, 2));
+    scene.back_up(Run::Complete, 24);
+    scene.apply_retention();
+    assert_eq!((scene.state(), scene.snapshots().len()), (Protected, 1));
+}
+
+#[test]
+fn on_change_snapshots_expire_and_displace_no_scheduled_one() {
+    for manual in [false, true] {
+        let mut scene = Scene::new(false, &format!(r#""keep":{{"last":3,"manual":{manual}}}"#));
+        for _ in 0..4 {
+            scene.back_up(Run::Complete, 1);
+        }
+        for n in 10..120 {
+            let (world, job) = (&mut scene.world, JobId([n; 16]));
+            world.propose(Actor::Agent(name("web1")), None, create_job(n));
+            world.ok(Command::StartJob { job, attempt: 1 });
+            world.ok(open(n, 1));
+            world.ok(commit(SessionId(job.0), world.index, world.index));
+            world.ok(finish(job, JobState::Succeeded));
+        }
+        scene.apply_retention();
+        let kept: Vec<u8> = scene
+            .snapshots()
+            .iter()
+            .map(|snapshot| snapshot.id.0[0])
+            .collect();
+        assert_eq!(kept, (20..120).rev().chain([4, 3, 2]).collect::<Vec<u8>>());
+    }
+}
+
+#[test]
+fn a_backup_counts_for_the_day_on_which_it_started() {
+    let mut scene = Scene::new(false, r#""keep":{"daily":5}"#);
+    scene.pass(23);
+    for hours in [1, 0, 1, 0, 1, 0] {
+        scene.back_up(Run::Complete, hours);
+        scene.pass(24 - hours);
+    }
+    scene.apply_retention();
+    assert_eq!(scene.snapshots().len(), 5);
+}
+
+#[test]
+fn returning_to_the_built_in_policy_counts_as_an_assignment() {
+    let mut scene = Scene::new(false, DAILY);
+    scene.assign(PolicyChange::Is(name("standard")));
+    scene.world.ok(Command::PutPolicy {
+        name: name("standard"),
+        document: "{}".into(),
+        time_zone: "UTC".into(),
+    });
+    scene.pass(5);
+    assert_eq!(scene.state(), AtRisk, "the document is invalid");
+    scene.world.ok(Command::DeletePolicy {
+        name: name("standard"),
+    });
+    let plan = scene.world.kv.source_plan(&source()).unwrap().unwrap();
+    assert_eq!(plan.assigned_at, scene.world.time);
+}
