@@ -21,7 +21,6 @@ use std::{
     time::Duration,
 };
 use trace::JobTrace;
-use tracing::Instrument as _;
 
 /// How long a wait goes on before it is seen that the job was cancelled.
 const CANCEL_LOOK: Duration = Duration::from_millis(100);

@@ -1,7 +1,7 @@
 //! Jobs on this agent: offered, accepted, started by the cluster's decision, reported to the end.
 
 pub mod backup;
-mod restore_process;
+pub(crate) mod restore_process;
 mod slots;
 
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
     sources,
     state::State,
 };
-use holdfast_core::{ErrorKind, HasKind as _, JobId, SourceRef, limits};
+use holdfast_core::{ErrorKind, JobId, SourceRef};
 use holdfast_net::{client::ClientTls, host_limits, metrics::Metrics};
 use holdfast_proto::v1::{
     AgentMessage, BackupWork, JobOffer, JobResult, JobUpdate, SetLimits, agent_message, job_offer, job_update,

@@ -11,7 +11,7 @@ mod logs;
 pub(crate) mod measures;
 pub mod postgres;
 mod postgres_dump;
-mod redis;
+pub(crate) mod redis;
 mod writer;
 
 pub use interface::{Capture, Follower, SourceKind};
@@ -141,7 +141,7 @@ pub(crate) fn findings(label: &str, lines: Vec<String>) -> impl Iterator<Item = 
     })
 }
 
-fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
+pub(crate) fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
     serde_json::from_str(json).map_err(|error| {
         AgentError::Invalid(format!(
             "this agent does not support the settings; upgrade it: {error}"

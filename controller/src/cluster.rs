@@ -9,7 +9,7 @@ mod failover;
 mod leadership;
 mod member;
 pub mod membership;
-mod mirror;
+pub(crate) mod mirror;
 mod network;
 mod start;
 mod status;

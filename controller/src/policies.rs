@@ -23,7 +23,7 @@ pub struct Compiled {
 }
 
 impl Compiled {
-    fn new(record: PolicyRecord) -> Result<Self> {
+    pub(crate) fn new(record: PolicyRecord) -> Result<Self> {
         let wrong = |why: String| Error::corrupt(format!("policy {}", record.name), why);
         let policy = Policy::from_json(&record.document).map_err(|error| wrong(error.to_string()))?;
         let timetable = policy

@@ -2,7 +2,7 @@
 
 mod checks;
 mod drill_jobs;
-mod drills;
+pub(crate) mod drills;
 mod engine;
 pub(crate) mod launch;
 mod notify;

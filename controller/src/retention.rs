@@ -1,9 +1,9 @@
 //! The retention plan of a source: what goes, and why each other snapshot stays.
 
-mod groups;
+pub(crate) mod groups;
 pub mod retired;
-mod streams;
-mod wal;
+pub(crate) mod streams;
+pub(crate) mod wal;
 
 use crate::{
     anomalies,

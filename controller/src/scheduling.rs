@@ -7,7 +7,6 @@ mod members;
 
 use crate::{
     catalog::{Queries, model::Source},
-    error::{Error, Result},
     fleet::Fleet,
 };
 pub use forecast::{Outlook, outlook};
@@ -16,7 +15,6 @@ pub use group_forecast::{GroupOutlook, group_obstacle, group_outlook, next_group
 use holdfast_core::Name;
 pub(crate) use members::{better_agent, connected_agent, serving_agent};
 
-use std::collections::BTreeMap;
 
 /// Why a run that is due does not begin.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

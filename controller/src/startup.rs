@@ -1,6 +1,6 @@
 //! The checks and preparations before a controller serves: its configuration, certificate and primary store.
 
-mod certificate;
+pub(crate) mod certificate;
 pub mod check;
-mod moved;
+pub(crate) mod moved;
 pub mod open_store;

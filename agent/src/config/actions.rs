@@ -23,18 +23,18 @@ const DRILL_DIR: &str = "{drill_dir}";
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ActionConfig {
-    pub(super) run: CommandLine,
-    pub(super) timeout: Option<Interval>,
-    pub(super) user: Option<String>,
+    pub(crate) run: CommandLine,
+    pub(crate) timeout: Option<Interval>,
+    pub(crate) user: Option<String>,
     #[serde(default)]
-    pub(super) env: Environment,
+    pub(crate) env: Environment,
     #[serde(default)]
-    pub(super) env_files: BTreeMap<String, PathBuf>,
+    pub(crate) env_files: BTreeMap<String, PathBuf>,
     #[serde(default)]
     drill: bool,
     /// In a drill, `user` may reach the restored files and servers.
     #[serde(default)]
-    pub(super) drill_access: bool,
+    pub(crate) drill_access: bool,
 }
 
 impl ActionConfig {
@@ -57,12 +57,12 @@ pub struct CheckConfig {
     status: Option<u16>,
     query: Option<String>,
     command: Option<Vec<String>>,
-    pub(super) password_file: Option<PathBuf>,
-    pub(super) tls_ca_file: Option<PathBuf>,
-    pub(super) contains: Option<String>,
-    pub(super) equals: Option<String>,
-    pub(super) min: Option<f64>,
-    pub(super) max: Option<f64>,
+    pub(crate) password_file: Option<PathBuf>,
+    pub(crate) tls_ca_file: Option<PathBuf>,
+    pub(crate) contains: Option<String>,
+    pub(crate) equals: Option<String>,
+    pub(crate) min: Option<f64>,
+    pub(crate) max: Option<f64>,
     #[serde(default)]
     drill: bool,
 }
@@ -76,7 +76,7 @@ impl fmt::Debug for CheckConfig {
 
 /// What a check connects to, and what it asks.
 #[derive(Clone)]
-pub(super) enum Target {
+pub(crate) enum Target {
     Tcp(String),
     /// The URL and the expected status.
     Http(Url, Option<u16>),
@@ -133,12 +133,12 @@ impl CheckConfig {
         }
     }
 
-    pub(super) fn has_expectation(&self) -> bool {
+    pub(crate) fn has_expectation(&self) -> bool {
         self.contains.is_some() || self.equals.is_some() || self.min.is_some() || self.max.is_some()
     }
 
     /// Errors do not repeat the address.
-    pub(super) fn target(&self, drill_dir: Option<&str>) -> Result<Target, String> {
+    pub(crate) fn target(&self, drill_dir: Option<&str>) -> Result<Target, String> {
         let address = |text: &str| match drill_dir {
             Some(dir) => Ok(text.replace(DRILL_DIR, dir)),
             None if text.contains(DRILL_DIR) => Err(format!(
@@ -190,15 +190,15 @@ impl CheckConfig {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StandbyConfig {
-    pub(super) source: SourceRef,
-    pub(super) data_dir: PathBuf,
+    pub(crate) source: SourceRef,
+    pub(crate) data_dir: PathBuf,
     /// The standby's `primary_conninfo`.
-    pub(super) primary: String,
+    pub(crate) primary: String,
     #[serde(default)]
     connection: String,
     password_file: Option<PathBuf>,
     /// Server options, as for `pg_ctl -o`.
-    pub(super) options: Option<String>,
+    pub(crate) options: Option<String>,
 }
 
 impl StandbyConfig {
@@ -231,7 +231,7 @@ impl StandbyConfig {
     }
 
     /// How the agent connects to the standby.
-    pub(super) fn local(&self) -> ClusterConfig {
+    pub(crate) fn local(&self) -> ClusterConfig {
         ClusterConfig {
             connection: self.connection.clone(),
             password_file: self.password_file.clone(),
@@ -241,19 +241,19 @@ impl StandbyConfig {
 }
 
 /// The section `[action.NAME]`, if the job may use it.
-pub(super) fn action<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c ActionConfig> {
+pub(crate) fn action<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c ActionConfig> {
     let section = find(&config.action, "action", name)?;
     permit(section.drill, "action", name, drill).map(|()| section)
 }
 
 /// The section `[check.NAME]`, if the job may use it.
-pub(super) fn check<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c CheckConfig> {
+pub(crate) fn check<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c CheckConfig> {
     let section = find(&config.check, "check", name)?;
     permit(section.drill, "check", name, drill).map(|()| section)
 }
 
 /// The section `[standby.NAME]`. Drills may not use it: a standby connects to production and inherits its archive.
-pub(super) fn standby<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c StandbyConfig> {
+pub(crate) fn standby<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c StandbyConfig> {
     if drill.is_some() {
         return Err(AgentError::NotAllowed(
             "a drill cannot build or promote a standby".into(),
@@ -263,7 +263,7 @@ pub(super) fn standby<'c>(config: &'c Config, name: &str, drill: Option<&str>) -
 }
 
 /// The scratch directory and the plan's name, which determine a drill's directory.
-pub(super) fn drill_place(config: &Config, plan: &str) -> Result<(PathBuf, Name)> {
+pub(crate) fn drill_place(config: &Config, plan: &str) -> Result<(PathBuf, Name)> {
     let scratch = config.scratch.clone().ok_or_else(|| {
         AgentError::NotAllowed(
             "a drill needs a scratch directory; set `scratch` in agent.toml and reload the agent".into(),

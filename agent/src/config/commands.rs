@@ -12,7 +12,7 @@ use std::{
 /// The directory below `state_dir` for the messages of commands and for pending post-hooks.
 pub(crate) const STATE_SUBDIR: &str = "commands";
 /// The longest `last_line`, and the longest last line of output that it can match.
-pub(super) const LAST_LINE_MAX: usize = 4096;
+pub(crate) const LAST_LINE_MAX: usize = 4096;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// `NAME_MAX` of Linux file systems.
@@ -87,7 +87,7 @@ impl CommandConfig {
         self.timeout.map_or(COMMAND_TIMEOUT, |Interval(timeout)| timeout)
     }
 
-    pub(super) fn min_bytes(&self) -> u64 {
+    pub(crate) fn min_bytes(&self) -> u64 {
         self.min_size.map_or(1, |Size(bytes)| bytes)
     }
 

@@ -1,7 +1,7 @@
 //! The `[journald]` section of `agent.toml`.
 
 use serde::Deserialize;
-use std::{io::Read as _, path::PathBuf};
+use std::path::PathBuf;
 
 /// The `[journald]` section of `agent.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

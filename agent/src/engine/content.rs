@@ -1,12 +1,12 @@
 //! Reads files and streams, splits them into chunks and writes the chunks to packs.
 
 mod cutter;
-mod density;
+pub(super) mod density;
 mod large_file;
-mod linked_files;
+pub(super) mod linked_files;
 mod old_file;
-mod packer;
-mod piece;
-mod reader;
-mod store_chunk;
-mod stream;
+pub(super) mod packer;
+pub(super) mod piece;
+pub(super) mod reader;
+pub(super) mod store_chunk;
+pub(super) mod stream;

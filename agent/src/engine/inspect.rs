@@ -1,8 +1,8 @@
 //! Reads the metadata of files, and detects the conditions under which a plain read would be wrong or harmful.
 
-mod access_times;
-mod attributes;
-mod holes;
-mod leased;
-mod mapped;
-mod settled;
+pub(super) mod access_times;
+pub(super) mod attributes;
+pub(super) mod holes;
+pub(super) mod leased;
+pub(super) mod mapped;
+pub(super) mod settled;

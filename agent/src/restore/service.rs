@@ -4,7 +4,7 @@
 //! it one job. That process reads agent.toml, identity and keys itself: what the agent says is an order, not a permission. The
 //! connection stands for the agent: once it is closed, or only the agent's half of it, the restore stops.
 
-mod protocol;
+pub(crate) mod protocol;
 
 use crate::{
     error::{AgentError, Result},
@@ -120,7 +120,7 @@ impl RestoreService {
 }
 
 /// Where a restore writes; none for other jobs, and for those that are refused anyway.
-fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBuf> {
+pub(crate) fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBuf> {
     match offer.work.as_ref()? {
         job_offer::Work::Restore(spec) | job_offer::Work::RestoreWithOptions(spec) => {
             Some(PathBuf::from(&spec.target))
@@ -147,7 +147,7 @@ fn is_read_only(path: &Path) -> bool {
 }
 
 /// An agent as orders name it.
-fn name_of(agent: &Membership) -> String {
+pub(crate) fn name_of(agent: &Membership) -> String {
     format!("{}/{}", agent.cluster, agent.name)
 }
 
@@ -203,7 +203,7 @@ async fn steer(mut output: OwnedWriteHalf, context: &JobContext, mut told: Optio
 }
 
 /// Listens to the end. A process that ends without a result has not finished.
-async fn await_result(input: &mut OwnedReadHalf, show: impl Fn(JobProgress)) -> Result<JobResult> {
+pub(crate) async fn await_result(input: &mut OwnedReadHalf, show: impl Fn(JobProgress)) -> Result<JobResult> {
     while let Some(update) = receive::<JobUpdate>(input).await? {
         match update.what {
             Some(job_update::What::Progress(progress)) => show(progress),

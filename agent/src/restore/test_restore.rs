@@ -32,7 +32,7 @@ use drill::directory;
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{JobResult, TestRestoreWork};
-use holdfast_restore::postgres::{Backup, server::scratch_settings as settings};
+use holdfast_restore::postgres::Backup;
 use trial::Trial;
 
 /// Carries a test restore out. One at a time on an agent. An automatic test that would strain the host ends as cancelled.

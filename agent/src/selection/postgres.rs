@@ -1,6 +1,6 @@
 //! What of a cluster's directories goes into a backup, and which of their files consist of pages.
 
-mod pages;
+pub(crate) mod pages;
 
 use crate::selection::{Fate, postgres::pages::PageWatch};
 use holdfast_postgres::{EntryKind, Fork, Layout, PgVersion, Place, RelationFile, Treatment};

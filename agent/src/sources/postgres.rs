@@ -6,7 +6,7 @@
 
 mod backup;
 mod check;
-mod kind;
+pub(super) mod kind;
 mod left_behind;
 mod login;
 mod probe;

@@ -126,7 +126,7 @@ impl Capture for RedisCapture {
 }
 
 /// Addresses, credentials and programs come from `agent.toml`, never from the job.
-pub(super) fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<RedisRestorer> {
+pub(crate) fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<RedisRestorer> {
     let into = server.map(|name| match instance(config, name)? {
         instance if instance.allow_restore => Ok(instance.clone()),
         _ => Err(AgentError::NotAllowed(format!(

@@ -1,7 +1,6 @@
 //! Controller addresses in the form `HOST` or `HOST:PORT`.
 
 use crate::error::{NetError, Result};
-use tokio::io::AsyncWriteExt as _;
 
 /// Adds the default port to an address without one.
 ///

@@ -11,7 +11,6 @@ pub use addresses::{ADDRESSES_MAX, Addresses, ControllerAddresses, merged};
 pub use generation::{GENERATION_REPLACED, NewestGeneration};
 
 use crate::{
-    address::with_port,
     error::{NetError, Result},
     identity::{CONTROLLER_DNS_NAME, Identity},
     observability::trace::TraceInterceptor,
@@ -387,7 +386,8 @@ impl ResolvesClientCert for Certificate {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+use crate::address::with_port;
+    
 
     #[test]
     fn the_default_port_is_added_where_none_is() {

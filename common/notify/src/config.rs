@@ -1,6 +1,6 @@
 //! `[notify.NAME]` of `controller.toml`: where messages go.
 
-mod url;
+pub(crate) mod url;
 
 use crate::{Severity, error::SendError, http::is_this_machine, secret::Secret};
 use lettre::message::Mailbox;

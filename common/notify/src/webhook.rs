@@ -4,7 +4,7 @@ use crate::{
     chat,
     config::{
         Style, Webhook,
-        url::{address, target, topic},
+        url::{target, topic},
     },
     error::SendError,
     http::Request,

@@ -1,6 +1,6 @@
 //! The errors of an invalid policy.
 
-use crate::schedule::{Schedule, ScheduleError};
+use crate::schedule::ScheduleError;
 
 /// What is wrong with a policy, and what helps.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -220,7 +220,7 @@ pub enum Missed {
 }
 
 impl Missed {
-    fn is_run(&self) -> bool {
+    pub(crate) fn is_run(&self) -> bool {
         *self == Self::Run
     }
 }

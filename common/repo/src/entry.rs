@@ -1,8 +1,8 @@
 //! One directory entry: what a snapshot knows about a file, directory, link or device.
 
-mod attributes;
-mod left_out;
-mod tree_attributes;
+pub(crate) mod attributes;
+pub(crate) mod left_out;
+pub(crate) mod tree_attributes;
 
 use crate::{
     blob::Link,

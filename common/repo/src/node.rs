@@ -1,8 +1,8 @@
 //! What directory and file nodes have in common: a draft to be sealed, and the payload's head.
 
-mod directory;
-mod file;
-mod search;
+pub(crate) mod directory;
+pub(crate) mod file;
+pub(crate) mod search;
 
 use crate::{
     blob::{Kind, Links},

@@ -1,9 +1,9 @@
 //! What can go wrong when content is brought back.
 
-mod cause;
-mod command;
-mod postgres;
-mod stream;
+pub(crate) mod cause;
+pub(crate) mod command;
+pub(crate) mod postgres;
+pub(crate) mod stream;
 
 use crate::{error::postgres::PostgresError, path::shown};
 use holdfast_core::{ChunkId, ErrorKind, HasKind, PackId, SnapshotId};

@@ -21,7 +21,7 @@ mod lookup;
 mod metadata;
 mod name_collisions;
 mod parts;
-mod read_back;
+pub(crate) mod read_back;
 mod survey;
 mod target;
 mod worker;

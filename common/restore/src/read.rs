@@ -1,13 +1,13 @@
 //! Reads and verifies the content of snapshots and journals, from the controllers or directly from a store.
 
-mod chunks;
-mod content;
-mod file_segments;
+pub(crate) mod chunks;
+pub(crate) mod content;
+pub(crate) mod file_segments;
 pub mod find;
-mod journal;
-mod source;
-mod stream;
-mod tree;
-mod verify;
-mod walk;
-mod wanted;
+pub(crate) mod journal;
+pub(crate) mod source;
+pub(crate) mod stream;
+pub(crate) mod tree;
+pub(crate) mod verify;
+pub(crate) mod walk;
+pub(crate) mod wanted;

@@ -1,7 +1,7 @@
 //! Names of objects: only those of the layout can be made, so a name can never leave the store.
 
 use holdfast_core::{PackId, SnapshotId, VaultId};
-use std::{fmt, io::Write as _, str::FromStr};
+use std::fmt;
 
 /// The kinds of object that a store holds; each has a top-level directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

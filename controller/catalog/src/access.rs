@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// How long the certificate of an administrator is valid.
-pub(crate) const ADMIN_YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+pub const ADMIN_YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
 impl Admin {
     /// An administrator who has never renewed the certificate from `init`.
-    pub(crate) fn first(name: Name) -> Self {
+    pub fn first(name: Name) -> Self {
         Self {
             name,
             incarnation: 1,

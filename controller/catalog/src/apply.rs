@@ -19,10 +19,6 @@ mod snapshots;
 mod sources;
 mod storage;
 
-pub(crate) use groups::inherits_policy;
-pub(crate) use members::roster::check_removal;
-pub(crate) use policies::{TOLD_MAX, of_job as policy_of_job};
-pub(crate) use storage::{gc::GC_BATCH, rotation::CONCURRENT_ROTATION};
 
 use crate::{
     command::{Actor, Command, Proposal, Reply},

@@ -3,7 +3,7 @@
 use crate::error::{Error, Result};
 
 /// Runs hashing, scans of the catalog and calls of the file system off the async threads.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)

@@ -67,7 +67,7 @@ pub enum DrillChange {
 
 impl DrillChange {
     /// The action and object of its audit record.
-    pub(crate) fn describe(&self) -> (&'static str, String) {
+    pub fn describe(&self) -> (&'static str, String) {
         match self {
             Self::Start(run) => ("plan.drill", format!("{} ({})", run.plan.name, run.id)),
             Self::CleanUp { plan, run, agent, .. } => ("drill.clean", format!("{plan} ({run}) on {agent}")),

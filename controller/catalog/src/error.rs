@@ -88,7 +88,7 @@ impl HasKind for Error {
 /// Short for results of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-pub(crate) fn lift(error: NetError) -> Error {
+pub fn lift(error: NetError) -> Error {
     Error::refused(error.kind(), error.to_string())
 }
 

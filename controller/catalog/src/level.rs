@@ -32,7 +32,7 @@ pub fn in_force(view: &impl Queries) -> Result<u8> {
 }
 
 /// Whether commits are compared with the history of their source. Members of a lower level would apply them differently.
-pub(crate) fn detects_anomalies(view: &impl Queries) -> Result<bool> {
+pub fn detects_anomalies(view: &impl Queries) -> Result<bool> {
     Ok(in_force(view)? >= ANOMALIES)
 }
 

@@ -9,7 +9,7 @@ pub mod log;
 pub mod machine;
 pub mod network;
 pub mod node;
-pub(crate) mod reserve;
+pub mod reserve;
 pub mod storage;
 pub mod time;
 pub mod types;

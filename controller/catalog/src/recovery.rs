@@ -136,7 +136,7 @@ pub(super) fn active_key(id: RunId) -> Vec<u8> {
     keys::key(keys::RECOVERY_ACTIVE, &[id.as_bytes()])
 }
 
-pub(crate) fn history_prefix(plan: &Name) -> Vec<u8> {
+pub fn history_prefix(plan: &Name) -> Vec<u8> {
     keys::key(keys::RECOVERY_HISTORY, &[plan.as_str().as_bytes(), &[0]])
 }
 

@@ -69,7 +69,7 @@ impl Split {
     }
 
     /// Refuses an operation that must wait for the former members.
-    pub(crate) fn refuse_while_open(view: &impl Read, operation: &str) -> Result<()> {
+    pub fn refuse_while_open(view: &impl Read, operation: &str) -> Result<()> {
         match Self::read(view)? {
             Some(split) => Err(Error::refused(
                 ErrorKind::Conflict,
@@ -83,13 +83,13 @@ impl Split {
     }
 
     /// The names of the former members, separated by commas.
-    pub(crate) fn names(&self) -> String {
+    pub fn names(&self) -> String {
         let names: Vec<&str> = self.former.iter().map(|member| member.name.as_str()).collect();
         names.join(",")
     }
 
     /// What ends the pause.
-    pub(crate) fn remedy(&self) -> String {
+    pub fn remedy(&self) -> String {
         format!(
             "import each former member with `holdfastctl site failback --import NAME=STORE --kit FILE`, or, if their disks \
              are destroyed, run `holdfastctl site failback --lost {}`",
@@ -99,12 +99,12 @@ impl Split {
 }
 
 /// The cluster's generation: 1 until the first forced failover.
-pub(crate) fn generation(view: &impl Read) -> Result<u64> {
+pub fn generation(view: &impl Read) -> Result<u64> {
     Ok(view.meta()?.map_or(1, |meta| meta.generation))
 }
 
 /// The first generation from `lowest` on that this node may start.
-pub(crate) fn generation_for(node: u64, lowest: u64) -> u64 {
+pub fn generation_for(node: u64, lowest: u64) -> u64 {
     lowest.saturating_add(node.wrapping_sub(lowest) % GENERATION_STRIDE)
 }
 
@@ -114,12 +114,12 @@ pub(crate) fn numbers_skipped(view: &impl Read) -> Result<u64> {
 }
 
 /// The lowest value that a directory version or an owner stamp has in that generation.
-pub(crate) fn first_counter(generation: u64) -> u64 {
+pub fn first_counter(generation: u64) -> u64 {
     generation.saturating_sub(1) << COUNTER_BITS
 }
 
 /// The generation of such a value.
-pub(crate) fn generation_of(counter: u64) -> u64 {
+pub fn generation_of(counter: u64) -> u64 {
     (counter >> COUNTER_BITS) + 1
 }
 

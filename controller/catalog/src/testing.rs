@@ -7,16 +7,8 @@
     reason = "tests fail by panicking"
 )]
 
-use crate::{
-    NewSnapshot, PackRegistration,
-    apply::*,
-    keys,
-    kv::{CatalogHash, MemoryKv},
-    model::{FilesSpec, JobOutcome, JobState, JobWork, Meta, RunStats, TokenRole},
-};
-use holdfast_core::{
-    ClusterId, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, VaultId,
-};
+use crate::{NewSnapshot, PackRegistration, apply::apply, keys, kv::{CatalogHash, MemoryKv, Txn}, model::{FilesSpec, JobOutcome, JobState, JobWork, Meta, RunStats, TokenRole}, Command, Actor, Reply, Proposal};
+use holdfast_core::{ClusterId, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, VaultId, ErrorKind};
 
 pub const VAULT: VaultId = VaultId([1; 16]);
 

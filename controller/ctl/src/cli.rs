@@ -1,6 +1,6 @@
 //! The command line, as clap reads it.
 
-mod access;
+pub(crate) mod access;
 mod audit;
 mod disaster;
 mod drill;
@@ -18,7 +18,7 @@ mod plan;
 mod restore;
 mod site;
 mod snapshots;
-mod stores;
+pub(crate) mod stores;
 mod watch;
 
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};

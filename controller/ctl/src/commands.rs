@@ -1,22 +1,22 @@
 //! One file per command; each reads as what the command does.
 
-mod access;
-mod apply;
-mod backup;
+pub(crate) mod access;
+pub(crate) mod apply;
+pub(crate) mod backup;
 pub(crate) mod browse;
-mod cluster;
-mod doctor;
+pub(crate) mod cluster;
+pub(crate) mod doctor;
 pub(crate) mod get;
-mod init;
-mod logs;
-mod manual;
-mod notify;
-mod plan;
-mod recover;
+pub(crate) mod init;
+pub(crate) mod logs;
+pub(crate) mod manual;
+pub(crate) mod notify;
+pub(crate) mod plan;
+pub(crate) mod recover;
 pub(crate) mod restore;
-mod setup;
+pub(crate) mod setup;
 pub(crate) mod status;
-mod stores;
+pub(crate) mod stores;
 
 use crate::{
     cluster::Cluster,
@@ -26,7 +26,7 @@ use crate::{
 use holdfast_client::data;
 use std::path::PathBuf;
 
-async fn connect(config_dir: Option<PathBuf>) -> Result<Cluster> {
+pub(crate) async fn connect(config_dir: Option<PathBuf>) -> Result<Cluster> {
     let context = Context::load(context::directory(config_dir)?)?;
     Cluster::connect(context, crate::report::notices()).await
 }

@@ -14,7 +14,7 @@ use crate::{
         browse::{self, compare, find},
         cluster::{address, members, site},
         connect, doctor, get, init, logs, manual, notify, plan, recover,
-        restore::{self, group},
+        restore::{self},
         setup, status,
         stores::{self, gc, takeover, verify},
     },

@@ -1,6 +1,6 @@
 //! Planned and forced failover between sites.
 
 mod force;
-mod layout;
-mod service;
-mod sites;
+pub(super) mod layout;
+pub(super) mod service;
+pub(super) mod sites;

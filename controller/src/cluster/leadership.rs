@@ -1,12 +1,12 @@
 //! Decides which member leads, and when it must give up the leadership.
 
-mod candidacy;
-mod clocks;
-mod election;
-mod log_disk;
-mod outage;
-mod rollback;
-mod skew;
-mod space;
-mod supervisor;
-mod tenure;
+pub(super) mod candidacy;
+pub(super) mod clocks;
+pub(super) mod election;
+pub(super) mod log_disk;
+pub(super) mod outage;
+pub(super) mod rollback;
+pub(super) mod skew;
+pub(super) mod space;
+pub(super) mod supervisor;
+pub(super) mod tenure;

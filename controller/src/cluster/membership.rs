@@ -1,12 +1,12 @@
 //! Membership changes on the active member. The roster is the desired state; Raft's membership is aligned with it, so a
 //! change that a failover interrupts is completed by the next leader.
 
-mod addresses;
-mod credentials;
-mod directory;
+pub(super) mod addresses;
+pub(super) mod credentials;
+pub(super) mod directory;
 pub mod join;
 mod upgrade;
-mod witness;
+pub(super) mod witness;
 
 use super::{
     leadership::skew,

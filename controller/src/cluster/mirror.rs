@@ -1,11 +1,11 @@
 //! The active member's side of mirroring: sends new packs and roots to the other members, and reports who holds them.
 
-mod catch_up;
-mod healing;
-mod leftovers;
-mod local_copy;
-mod stream_copy;
-mod stream_mirror;
+pub(super) mod catch_up;
+pub(super) mod healing;
+pub(super) mod leftovers;
+pub(super) mod local_copy;
+pub(super) mod stream_copy;
+pub(super) mod stream_mirror;
 pub mod tail_spans;
 
 use super::network::{

@@ -1,7 +1,7 @@
 //! The connections and the protocol between members.
 
-mod listener;
-mod peers;
-mod protocol;
+pub(super) mod listener;
+pub(super) mod peers;
+pub(super) mod protocol;
 mod service;
-mod transport;
+pub(super) mod transport;

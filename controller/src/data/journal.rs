@@ -9,7 +9,7 @@ use super::{
 use crate::{
     catalog::{
         Actor, CatalogView, Command, NewFile, NewPage, Queries, Reply, keys,
-        model::{Journal, JournalFile, JournalOutcome, Session, Source},
+        model::{JournalFile, JournalOutcome, Session, Source},
         query::ranges::RangeQueries as _,
     },
     error::{Error, Result},

@@ -9,7 +9,7 @@ use crate::{
     fleet::{Fleet, queue_of},
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, count_of};
-use holdfast_proto::v1::{JournalTail, Queue, QueueReport};
+use holdfast_proto::v1::{JournalTail, Queue};
 
 /// The tails of a source's journal, each agent asked now. One that asks itself has looked into its own spool.
 pub(crate) async fn ask(
@@ -113,6 +113,7 @@ fn judge(has_answered: bool, queue: Option<&Queue>) -> (bool, String) {
 
 #[cfg(test)]
 mod tests {
+use holdfast_proto::v1::QueueReport;
     use super::*;
 
     #[test]

@@ -1,8 +1,7 @@
 //! Converts the state of a journal to its wire message.
 
-use crate::catalog::{Queries, model::Journal, query::ranges::RangeQueries as _};
+use crate::catalog::{Queries, model::Journal};
 use holdfast_proto::v1 as pb;
-use tracing::Instrument as _;
 
 /// A journal for the wire.
 pub(crate) fn journal_to_wire(journal: &Journal) -> pb::Journal {

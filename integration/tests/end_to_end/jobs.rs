@@ -1,9 +1,9 @@
 //! Schedules, priorities, groups, cancellation and resource limits.
 
 mod cancel;
-mod groups;
+pub(super) mod groups;
 mod limits;
-mod memory_bound;
+pub(super) mod memory_bound;
 // Only builds with debug assertions have a clock that tests can move.
 #[cfg(debug_assertions)]
 mod priorities;

@@ -1,6 +1,6 @@
 //! Alerts, metrics, traces and automatic test restores.
 
 mod anomalies;
-mod metrics;
+pub(super) mod metrics;
 mod test_restores;
 mod traces;

@@ -3,7 +3,7 @@
 mod agent_restore;
 mod backup;
 mod check;
-mod dump;
+pub(super) mod dump;
 mod in_place;
 mod kills;
 mod layouts;

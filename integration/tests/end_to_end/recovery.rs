@@ -4,5 +4,5 @@ mod check_agreement;
 mod drills;
 mod plan_restores;
 mod plan_steps;
-mod plans;
+pub(super) mod plans;
 mod selection;

@@ -1,8 +1,8 @@
 //! Command, Git, Kubernetes, log and Redis sources, and the contract that every source kind meets.
 
-mod commands;
+pub(super) mod commands;
 mod contract;
 mod git;
-mod kubernetes;
+pub(super) mod kubernetes;
 mod logs;
-mod redis;
+pub(super) mod redis;

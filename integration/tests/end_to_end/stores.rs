@@ -6,4 +6,4 @@ mod garbage_collection;
 mod offline_restore;
 #[cfg(debug_assertions)]
 mod replicas;
-mod takeover;
+pub(super) mod takeover;

@@ -2,4 +2,4 @@
 
 mod followers;
 mod retention;
-mod tail;
+pub(super) mod tail;

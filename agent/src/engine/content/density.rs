@@ -37,7 +37,7 @@ const SIGNATURES: &[&[u8]] = &[
 
 /// How an input is examined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Method {
+pub(crate) enum Method {
     /// It is not user data.
     Skip,
     /// By its first bytes.
@@ -110,7 +110,7 @@ impl Probe {
 
 /// The totals of a run.
 #[derive(Default)]
-pub(super) struct Density {
+pub(crate) struct Density {
     bytes: Counters,
     files: Counters,
 }

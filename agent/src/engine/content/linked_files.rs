@@ -36,7 +36,7 @@ pub(super) enum Turn {
 
 /// Large files of several names that were met.
 #[derive(Default)]
-pub(super) struct LinkedFiles(Mutex<HashMap<LinkKey, File>>);
+pub(crate) struct LinkedFiles(Mutex<HashMap<LinkKey, File>>);
 
 struct File {
     /// Names that have not been met.

@@ -21,7 +21,7 @@ const BUFFERS: usize = limits::UPLOADS_IN_FLIGHT + 1;
 
 /// Collects blobs into packs. Workers go on while full packs are sent; who fills one when as many as may be
 /// under way are, waits. So a slow network slows the readers instead of filling memory.
-pub(super) struct Packer {
+pub(crate) struct Packer {
     vault: VaultId,
     data: Mutex<PackWriter>,
     nodes: Mutex<PackWriter>,
@@ -145,7 +145,7 @@ impl Packer {
 }
 
 /// A sending thread: sends packs until there will be no more, and stops everyone at the first failure.
-pub(super) fn run(shared: &Shared) {
+pub(crate) fn run(shared: &Shared) {
     let _working = shared.settings.limits.enter();
     let packer = &shared.packer;
     while let Some(Pack { writer, is_pooled }) = packer.next() {

@@ -18,7 +18,7 @@ use std::{
 };
 
 /// Some consecutive segments of a large file, in memory.
-pub(super) struct Piece {
+pub(crate) struct Piece {
     pub file: Arc<LargeFile>,
     pub number: u32,
     /// Where it begins in the file.

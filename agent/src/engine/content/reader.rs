@@ -47,7 +47,7 @@ use std::{
 };
 
 /// Times that a file which changes under the reader is read again.
-pub(super) const REREADS: usize = 2;
+pub(crate) const REREADS: usize = 2;
 /// From this size on a file's magic number may choose fixed segments.
 const FIXED_MIN: u64 = 64 << 20;
 /// From this size on signatures of a file are kept: below it a changed file is stored again about as fast.
@@ -57,7 +57,7 @@ const LEASE_KEPT: &str = "a file server (Samba, NFS) did not release a client's 
 
 /// Reads the file at an index of a section, and hands its pieces out; one that was found leased, and since when, perhaps
 /// later.
-pub(super) fn read_large(
+pub(crate) fn read_large(
     shared: &Shared,
     sink: &mut Sink,
     section: &Arc<Section>,
@@ -350,12 +350,12 @@ fn fill(shared: &Shared, fd: &OwnedFd, at: u64, bytes: &mut Vec<u8>, wanted: usi
 }
 
 /// Whether the file system stores less than the file's length.
-pub(super) fn is_sparse(stat: &Stat) -> bool {
+pub(crate) fn is_sparse(stat: &Stat) -> bool {
     (stat.st_blocks as u64).saturating_mul(512) < stat.st_size as u64
 }
 
 /// Whether a file changed between two looks at it.
-pub(super) fn is_changed(before: &Stat, after: &Stat) -> bool {
+pub(crate) fn is_changed(before: &Stat, after: &Stat) -> bool {
     before.st_size != after.st_size
         || (before.st_mtime, before.st_mtime_nsec) != (after.st_mtime, after.st_mtime_nsec)
         || (before.st_ctime, before.st_ctime_nsec) != (after.st_ctime, after.st_ctime_nsec)

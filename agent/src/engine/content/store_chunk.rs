@@ -18,7 +18,7 @@ const SEEN_PART_MAX: usize = (1 << 17) / 8 * 7;
 /// Chunks stored in this run, by the first 8 bytes of their ids. Two ids with the same 8 bytes
 /// would make the second be left out: the commit check finds that, and the next pass sends it.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(crate) struct Seen {
     parts: [Mutex<HashSet<u64>>; SEEN_PARTS],
 }
 
@@ -37,7 +37,7 @@ impl Seen {
 }
 
 /// What each worker owns.
-pub(super) struct Sink {
+pub(crate) struct Sink {
     sealer: Sealer,
     opener: Opener,
     raw: Vec<u8>,

@@ -24,13 +24,13 @@ pub type StreamProducer = Box<dyn FnOnce(&mut StreamWriter<'_>) -> Result<()> + 
 
 /// Adds streams to a snapshot.
 pub struct StreamWriter<'w> {
-    pub(super) shared: &'w Shared,
-    pub(super) sink: &'w mut Sink,
+    pub(crate) shared: &'w Shared,
+    pub(crate) sink: &'w mut Sink,
     pub(super) top: Arc<Section>,
 }
 
 /// A stream whose pieces may still be with other workers.
-pub(super) struct PendingStream {
+pub(crate) struct PendingStream {
     path: String,
     state: State,
 }
@@ -41,7 +41,7 @@ enum State {
 }
 
 impl PendingStream {
-    pub(super) fn finish(self) -> Result<RootTree> {
+    pub(crate) fn finish(self) -> Result<RootTree> {
         let entry = match self.state {
             State::Reading(section) => section.take_finished().and_then(|mut entries| entries.pop()?),
             State::Stored(entry) => Some(*entry),
@@ -100,7 +100,7 @@ impl StreamWriter<'_> {
     }
 
     /// Adds a tree whose chunks and nodes have been stored.
-    pub(super) fn add_tree(&self, path: &str, entry: Entry) -> Result<()> {
+    pub(crate) fn add_tree(&self, path: &str, entry: Entry) -> Result<()> {
         self.register(path, State::Stored(Box::new(entry)))
     }
 
@@ -140,7 +140,7 @@ fn fill(
     Ok(false)
 }
 
-pub(super) fn file_entry(size: u64) -> Entry {
+pub(crate) fn file_entry(size: u64) -> Entry {
     Entry {
         name: Vec::new(),
         mode: 0o600,

@@ -13,7 +13,7 @@ use std::collections::HashSet;
 
 /// Owners whose files may only be read like everybody reads them.
 #[derive(Default)]
-pub(super) struct AccessTimes(RwLock<HashSet<u32>>);
+pub(crate) struct AccessTimes(RwLock<HashSet<u32>>);
 
 impl AccessTimes {
     /// Calls `open` with the flags for something of that owner.

@@ -42,7 +42,7 @@ const LONG_HELD_MAX: usize = 16 * 1024 * 1024;
 
 /// How a file is at hand.
 #[derive(Clone, Copy)]
-pub(super) enum Handle<'f> {
+pub(crate) enum Handle<'f> {
     /// Open for reading: a file or directory.
     Open(BorrowedFd<'f>),
     /// Only pointed at (`O_PATH`): links, and what must not be opened since that has effects.
@@ -51,7 +51,7 @@ pub(super) enum Handle<'f> {
 
 /// What was found, and what could not be had.
 #[derive(Default)]
-pub(super) struct Found {
+pub(crate) struct Found {
     xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     flags: u32,
     problem: Option<String>,
@@ -59,7 +59,7 @@ pub(super) struct Found {
 }
 
 /// Room for the attributes of the trees' own entries, which stand in the root object.
-pub(super) struct RootRoom(parking_lot::Mutex<usize>);
+pub(crate) struct RootRoom(parking_lot::Mutex<usize>);
 
 impl Default for RootRoom {
     fn default() -> Self {
@@ -70,7 +70,7 @@ impl Default for RootRoom {
 /// Bytes of long extended attributes in directories that are not finished: few file systems keep such, but
 /// where one does, a directory of many could be larger than memory.
 #[derive(Default)]
-pub(super) struct LongHeld(AtomicUsize);
+pub(crate) struct LongHeld(AtomicUsize);
 
 impl LongHeld {
     /// Bytes that count for an entry.
@@ -199,7 +199,7 @@ impl Found {
 }
 
 /// The entry of something unchanged, with the attributes that were recorded before.
-pub(super) fn take_over(shared: &Shared, recorded: Option<&Attributes>, entry: Entry, stat: &Stat) -> Entry {
+pub(crate) fn take_over(shared: &Shared, recorded: Option<&Attributes>, entry: Entry, stat: &Stat) -> Entry {
     let hard_link = hard_link(shared, stat);
     if hard_link.is_none() && recorded.is_none() {
         return entry;
@@ -249,7 +249,7 @@ pub(crate) fn xattrs_above(dir: BorrowedFd<'_>, room: &mut usize) -> Option<Xatt
 }
 
 /// Set for one of several names of a file.
-pub(super) fn hard_link(shared: &Shared, stat: &Stat) -> Option<HardLink> {
+pub(crate) fn hard_link(shared: &Shared, stat: &Stat) -> Option<HardLink> {
     let is_one_of_several = stat.st_nlink > 1 && !FileType::from_raw_mode(stat.st_mode).is_dir();
     is_one_of_several.then(|| HardLink {
         device: device_number(shared, stat.st_dev),

@@ -28,7 +28,7 @@ const TRUE_AT_ONCE: &[u64] = &[
 ];
 
 /// Whether nothing but zeros is where the file system says that an open file has holes.
-pub(super) fn are_true(file: impl AsFd, stat: &Stat) -> bool {
+pub(crate) fn are_true(file: impl AsFd, stat: &Stat) -> bool {
     let now = clock_gettime(ClockId::RealtimeCoarse).tv_sec;
     is_written(stat, now) || fstatfs(file).is_ok_and(|fs| TRUE_AT_ONCE.contains(&(fs.f_type as u64)))
 }

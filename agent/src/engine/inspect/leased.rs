@@ -16,7 +16,7 @@ use std::{
 const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
 /// Leaves a leased file for later, unless it has been so `since` too long ago: then it is not left, and the answer is no.
-pub(super) fn leave_for_later(
+pub(crate) fn leave_for_later(
     shared: &Shared,
     section: &Arc<Section>,
     index: u32,
@@ -33,7 +33,7 @@ pub(super) fn leave_for_later(
 }
 
 /// A file that is to be opened again.
-pub(super) struct Leased {
+pub(crate) struct Leased {
     pub section: Arc<Section>,
     pub index: u32,
     /// When it was first found leased.
@@ -62,7 +62,7 @@ fn pause_after(waited: Duration) -> Option<Duration> {
 
 /// Those that wait.
 #[derive(Default)]
-pub(super) struct LeasedFiles {
+pub(crate) struct LeasedFiles {
     /// By when they are due, and by number.
     files: BTreeMap<(Instant, u64), Leased>,
     number: u64,

@@ -38,7 +38,7 @@ fn moment() -> Timespec {
 }
 
 /// Since when changes may be hidden.
-pub(super) struct Flushed(Option<Timespec>);
+pub(crate) struct Flushed(Option<Timespec>);
 
 impl Flushed {
     /// Writes down what the roots' file systems hold in memory.

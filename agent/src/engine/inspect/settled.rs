@@ -32,7 +32,7 @@ const QUIET: Duration = Duration::from_secs(2);
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 /// What `fstat` says of a file.
-pub(super) struct Look {
+pub(crate) struct Look {
     pub stat: Stat,
     /// Any later change will show.
     pub is_settled: bool,

@@ -475,7 +475,7 @@ fn ctime(stat: &Stat) -> Timestamp {
 
 /// The entry of a file that was read. One that changed meanwhile is marked; one whose changes may not show is only kept from
 /// being taken for unchanged by the next run.
-pub(super) fn entry_read(
+pub(crate) fn entry_read(
     name: Vec<u8>,
     stat: &Stat,
     kind: EntryKind,
@@ -495,7 +495,7 @@ pub(super) fn entry_read(
 }
 
 /// Attributes as the file system gave them.
-pub(super) fn entry_of(name: Vec<u8>, stat: &Stat, kind: EntryKind) -> Entry {
+pub(crate) fn entry_of(name: Vec<u8>, stat: &Stat, kind: EntryKind) -> Entry {
     Entry {
         name,
         mode: stat.st_mode & 0o7777,

@@ -44,9 +44,9 @@ use std::{
 pub(super) type Slot = Option<Entry>;
 
 /// The finished entries of the top: one for each root.
-pub(super) type Finished = Vec<Option<Entry>>;
+pub(crate) type Finished = Vec<Option<Entry>>;
 
-pub(super) struct Directory {
+pub(crate) struct Directory {
     /// Where its entry stands; only the imaginary top has none.
     pub above: Option<(Arc<Section>, u32)>,
     /// Which root it belongs to.

@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, os::fd::OwnedFd, path::Path};
 
 /// Where other file systems are mounted that are not in the snapshot: the first ones by their paths, and how many more.
 #[derive(Default)]
-pub(super) struct MountsLeftOut(Mutex<(BTreeSet<Vec<u8>>, u64)>);
+pub(crate) struct MountsLeftOut(Mutex<(BTreeSet<Vec<u8>>, u64)>);
 
 impl MountsLeftOut {
     fn add(&self, path: Vec<u8>) {

@@ -16,7 +16,7 @@ use std::{
 
 /// Bytes of names that directories which are under way hold together: about two million short names. A
 /// directory takes at most half of what is left of it, so that those below it have some too.
-pub(super) const NAMES_HELD_MAX: usize = 32 * 1024 * 1024;
+pub(crate) const NAMES_HELD_MAX: usize = 32 * 1024 * 1024;
 /// What each may take in any case, to get on.
 const NAMES_MIN: usize = 128 * 1024;
 /// A worker's own names are used again for the next directory up to this.
@@ -31,7 +31,7 @@ pub(super) const NO_DIR: u8 = 2;
 
 /// Bytes of names that are held.
 #[derive(Default)]
-pub(super) struct NamesHeld(Arc<AtomicUsize>);
+pub(crate) struct NamesHeld(Arc<AtomicUsize>);
 
 /// Names of a directory that is too wide for one section, or some of them. Sections share it.
 pub(super) struct Listing {

@@ -27,7 +27,7 @@ const BATCH_FILES: usize = 256;
 /// Their bytes together.
 const BATCH_BYTES: u64 = 1 << 20;
 
-pub(super) struct Section {
+pub(crate) struct Section {
     pub directory: Arc<Directory>,
     /// Among the sections of the directory.
     number: usize,

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// What the agent says: an order first, then new limits. That it says no more means that the restore stops.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Request {
+pub(crate) struct Request {
     #[prost(message, optional, tag = "1")]
     pub order: Option<Order>,
     #[prost(message, optional, tag = "2")]
@@ -18,7 +18,7 @@ pub(super) struct Request {
 
 /// One order; the answer is a job's update with a result, after any number with progress.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Order {
+pub(crate) struct Order {
     /// The cluster and name of the agent that gives it.
     #[prost(string, tag = "1")]
     pub agent: String,
@@ -28,7 +28,7 @@ pub(super) struct Order {
 }
 
 /// Sends one message.
-pub(super) async fn send(output: &mut (impl AsyncWrite + Unpin), message: &impl Message) -> Result<()> {
+pub(crate) async fn send(output: &mut (impl AsyncWrite + Unpin), message: &impl Message) -> Result<()> {
     let len = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
     if len as usize > MESSAGE_MAX {
         return Err(broken("a message is too long"));
@@ -40,7 +40,7 @@ pub(super) async fn send(output: &mut (impl AsyncWrite + Unpin), message: &impl 
 }
 
 /// Receives one message; none once the other end says no more, or is gone.
-pub(super) async fn receive<T: Message + Default>(input: &mut (impl AsyncRead + Unpin)) -> Result<Option<T>> {
+pub(crate) async fn receive<T: Message + Default>(input: &mut (impl AsyncRead + Unpin)) -> Result<Option<T>> {
     let mut len = [0; 4];
     match input.read_exact(&mut len).await {
         Ok(_) => {}

@@ -3,7 +3,7 @@
 
 pub(crate) mod access;
 pub(crate) mod directory;
-mod isolation;
+pub(super) mod isolation;
 mod servers;
 
 use super::{

@@ -1,6 +1,6 @@
 //! What a scratch server is asked: which constraints and indexes are not valid, and how many rows every table has.
 
-use super::{findings::Findings, settings};
+use super::findings::Findings;
 use crate::{
     error::{AgentError, Result},
     sources::postgres::{Session, column},

@@ -6,14 +6,12 @@ use super::{
     drill::isolation,
     findings::Findings,
     queries::{Known, Server},
-    scratch::{self, Scratch},
-    settings, stopped, verdict, wal_tablespaces,
+    scratch::{self, Scratch}, stopped, verdict, wal_tablespaces,
 };
 use crate::{
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
     restore::job::{self, Opened, counts, gaps, journal::journal},
-    sources::postgres,
 };
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::PG_SETTINGS_MAX};
 use holdfast_net::Fault;

@@ -8,10 +8,8 @@ use holdfast_logs::{
 };
 use holdfast_restore::logs::PathFilter;
 use parking_lot::Mutex;
-use serde::Deserialize;
 use std::{
     io::{self, BufReader, Read as _},
-    path::PathBuf,
     process::{Child, Command, Stdio},
     sync::Arc,
     time::Duration,

@@ -4,10 +4,10 @@ mod backup_mode;
 mod configuration;
 mod control_file;
 mod directories;
-mod manifest;
+pub(super) mod manifest;
 mod required_wal;
-mod staging;
-mod standby;
+pub(super) mod staging;
+pub(super) mod standby;
 
 use super::{
     Staging,

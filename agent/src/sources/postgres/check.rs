@@ -1,6 +1,6 @@
 //! Asks a server, and looks at its directories, to find out whether it is fit to be backed up and to archive its WAL.
 
-mod finding;
+pub(super) mod finding;
 mod findings;
 
 use super::{

@@ -18,7 +18,7 @@ use holdfast_core::SourceRef;
 use holdfast_proto::v1::{CheckFinding, PostgresSpec};
 use std::sync::Arc;
 
-pub(super) struct Postgres(pub PostgresSpec);
+pub(crate) struct Postgres(pub PostgresSpec);
 
 #[async_trait]
 impl SourceKind for Postgres {

@@ -1,7 +1,6 @@
 //! Validates the URLs of webhooks and pings.
 
 use crate::config::Style;
-use base64::Engine as _;
 use reqwest::Url;
 
 /// Reads and checks an address. What is wrong is told without quoting it.
@@ -56,7 +55,7 @@ pub(crate) fn target(style: Style, text: &str) -> Result<Url, String> {
 }
 
 /// ntfy's root address, and the topic, which is the last part of what people copy.
-fn topic(url: &Url) -> Result<(Url, String), String> {
+pub(crate) fn topic(url: &Url) -> Result<(Url, String), String> {
     let path = url.path().trim_end_matches('/');
     let (root, topic) = path.rsplit_once('/').unwrap_or_default();
     if topic.is_empty() {

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 /// Longest name of an owner.
 const NAME_MAX: usize = 4096;
 /// Most owners in the table of a root.
-const OWNERS_MAX: usize = 2048;
+pub(crate) const OWNERS_MAX: usize = 2048;
 /// Most in the one of a tree: more than a root object can hold.
 const MORE_OWNERS_MAX: usize = 64 * 1024;
 

@@ -1,7 +1,6 @@
 //! Why an offline restore rejected an object of the store.
 
 use crate::RestoreError;
-use holdfast_core::HasKind as _;
 use holdfast_store::StoreError;
 
 /// Why an object cannot be used. Where there are several, the first is to be mended first.
@@ -20,7 +19,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    pub(super) fn of(error: &RestoreError, is_short: bool) -> Self {
+    pub(crate) fn of(error: &RestoreError, is_short: bool) -> Self {
         match error {
             RestoreError::Store(StoreError::TooLarge { .. }) => Self::Damaged,
             RestoreError::Store(StoreError::NotFound(_)) => Self::Incomplete,

@@ -1,10 +1,7 @@
 //! The error of an external command.
 
 use holdfast_core::ErrorKind;
-use std::{
-    io::{Seek as _, Write},
-    os::{fd::AsFd as _, unix::ffi::OsStrExt as _},
-};
+use std::io::Write;
 
 /// A command was refused or failed. The message contains no arguments, environment or output.
 #[derive(Debug, thiserror::Error)]

@@ -1,8 +1,8 @@
 //! Why a PostgreSQL backup is not restored, or what was restored does not run.
 
 mod failure_log;
-mod program_dirs;
-mod space_shortfall;
+pub(crate) mod program_dirs;
+pub(crate) mod space_shortfall;
 
 use failure_log::last_words;
 use holdfast_core::{ErrorKind, HasKind};

@@ -1,8 +1,8 @@
 //! Writes the content of files, and reuses data that the target already has.
 
-mod big_file;
-mod direct;
-mod existing;
-mod large;
+pub(super) mod big_file;
+pub(super) mod direct;
+pub(super) mod existing;
+pub(super) mod large;
 mod rewrite;
-mod sparse;
+pub(super) mod sparse;

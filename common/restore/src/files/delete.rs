@@ -7,7 +7,7 @@
 //! What the backup left out on purpose stays too.
 
 mod kept;
-mod on_removal;
+pub(super) mod on_removal;
 
 use super::{
     OnRemoval, RestoreOptions,

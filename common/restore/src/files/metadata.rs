@@ -1,9 +1,9 @@
 //! Restores ownership, modes, extended attributes, flags and hard links.
 
-mod above;
-mod attributes;
-mod deferred;
-mod hard_links;
-mod owners;
-mod privileges;
-mod unlocked;
+pub(super) mod above;
+pub(super) mod attributes;
+pub(super) mod deferred;
+pub(super) mod hard_links;
+pub(super) mod owners;
+pub(super) mod privileges;
+pub(super) mod unlocked;

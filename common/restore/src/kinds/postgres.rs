@@ -20,7 +20,7 @@ mod manifest;
 mod marker;
 mod plan;
 mod saved_config;
-mod server;
+pub mod server;
 mod settings;
 mod summary;
 mod wal;

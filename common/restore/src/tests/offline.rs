@@ -216,7 +216,7 @@ async fn what_differs_after_a_restore_is_found_by_reading_it_back() {
             )
             .unwrap();
         let target = std::fs::File::open(to.path()).unwrap();
-        let found = crate::files::read_back(&snapshot, target, Arc::default())
+        let found = crate::read_back(&snapshot, target, Arc::default())
             .await
             .unwrap();
         assert_eq!(found.count, u64::from(word.is_some()), "{found:?}");

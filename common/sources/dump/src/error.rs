@@ -1,13 +1,10 @@
 //! Errors. Their text reaches the controllers, so it contains no rows, addresses or passwords.
 
-mod failure;
+pub(crate) mod failure;
 
 use crate::error::failure::Failure;
 use holdfast_core::{ErrorKind, HasKind};
-use std::{
-    io::{self, Read, Write as _},
-    os::unix::process::CommandExt as _,
-};
+use std::io::{self, Read, Write as _};
 
 /// Result with [`DumpError`].
 pub type Result<T, E = DumpError> = std::result::Result<T, E>;

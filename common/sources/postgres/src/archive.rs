@@ -1,5 +1,5 @@
 //! The contents and gaps of a WAL archive, and the commands with which a server uses it.
 
-mod command;
-mod contents;
-mod gaps;
+pub(crate) mod command;
+pub(crate) mod contents;
+pub(crate) mod gaps;

@@ -1,6 +1,6 @@
 //! Reads and writes the configuration files of a server.
 
-mod includes;
-mod restored_settings;
-mod standby_limits;
-mod standby_names;
+pub(crate) mod includes;
+pub(crate) mod restored_settings;
+pub(crate) mod standby_limits;
+pub(crate) mod standby_names;

@@ -1,8 +1,8 @@
 //! The files of a data directory, and their formats.
 
-mod backup_label;
-mod layout;
-mod page;
-mod relation_file;
-mod tablespace_map;
-mod unlogged;
+pub(crate) mod backup_label;
+pub(crate) mod layout;
+pub(crate) mod page;
+pub(crate) mod relation_file;
+pub(crate) mod tablespace_map;
+pub(crate) mod unlogged;

@@ -1,7 +1,7 @@
 //! Positions in the WAL, timelines and cluster identities: each its own type, so that none stands in for another.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
-use std::{fmt, num::NonZeroU32, str::FromStr};
+use std::{fmt, num::NonZeroU32};
 
 /// A position in the WAL: bytes since the cluster was made. Written `X/X`, two halves of 32 bits in hexadecimal.
 ///

@@ -4,7 +4,6 @@ use crate::{
     error::{PgError, not_one},
     lsn::{Lsn, SystemId, TimelineId},
 };
-use serde::de::Error as _;
 use std::str::FromStr;
 
 impl FromStr for Lsn {

@@ -1,8 +1,8 @@
 //! Recovery targets, and the WAL that is needed to reach them.
 
-mod last_part;
-mod live_timeline;
-mod plan;
-mod recoverable;
-mod recovery;
-mod target;
+pub(crate) mod last_part;
+pub(crate) mod live_timeline;
+pub(crate) mod plan;
+pub(crate) mod recoverable;
+pub(crate) mod recovery;
+pub(crate) mod target;

@@ -1,5 +1,5 @@
 //! Streaming replication: its messages, its start position, and the segments that it produces.
 
-mod replication;
-mod start;
-mod streamed;
+pub(crate) mod replication;
+pub(crate) mod start;
+pub(crate) mod streamed;

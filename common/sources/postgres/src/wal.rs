@@ -1,11 +1,11 @@
 //! The format of the write-ahead log (WAL): segments, pages, records and timeline histories.
 
-mod check;
-mod file_name;
-mod header;
-mod history;
-mod minimal_wal;
-mod pages;
-mod records;
-mod survey;
-mod unfinished;
+pub(crate) mod check;
+pub(crate) mod file_name;
+pub(crate) mod header;
+pub(crate) mod history;
+pub(crate) mod minimal_wal;
+pub(crate) mod pages;
+pub(crate) mod records;
+pub(crate) mod survey;
+pub(crate) mod unfinished;

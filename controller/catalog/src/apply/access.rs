@@ -1,8 +1,8 @@
 //! Commands for administrators, users, join tokens, approvals and the audit log.
 
-mod admins;
-mod approvals;
-mod audit;
-mod sensitive;
-mod tokens;
-mod users;
+pub(super) mod admins;
+pub(super) mod approvals;
+pub(super) mod audit;
+pub(super) mod sensitive;
+pub(super) mod tokens;
+pub(super) mod users;

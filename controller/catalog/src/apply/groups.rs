@@ -1,7 +1,7 @@
 //! The settings of groups, and the policies that their members inherit.
 
 mod runs;
-mod turns;
+pub(super) mod turns;
 
 use super::{Context, Outcome, journal::streams, policies, refuse};
 use crate::{

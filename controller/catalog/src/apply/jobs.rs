@@ -1,8 +1,8 @@
 //! Jobs: one winner per attempt, and an end for every job.
 
 mod cluster_restores;
-mod clusters;
-mod history;
+pub(super) mod clusters;
+pub(super) mod history;
 mod test_restores;
 
 use super::{

@@ -1,9 +1,9 @@
 //! Journals: files that are kept under their names. Appended page by page, each page by one entry.
 
-mod prune;
-mod reset;
-mod spool_records;
-mod streams;
+pub(super) mod prune;
+pub(super) mod reset;
+pub(super) mod spool_records;
+pub(super) mod streams;
 
 use super::{Context, Outcome, jobs::clusters, refuse, sessions};
 use crate::{

@@ -1,5 +1,5 @@
 //! Commands for the members of the controller cluster and their sites.
 
-mod roster;
+pub(super) mod roster;
 mod sites;
-mod split;
+pub(super) mod split;

@@ -1,7 +1,7 @@
 //! Recovery plans and their runs. The entry that starts a step also creates its jobs, so a failover can neither lose nor
 //! duplicate them.
 
-mod drills;
+pub(super) mod drills;
 
 use super::{Context, Outcome, jobs, refuse};
 use crate::{

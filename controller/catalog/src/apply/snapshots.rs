@@ -1,7 +1,7 @@
 //! Snapshots: made visible by one entry or not at all; deleted softly.
 
-mod anomalies;
-mod shortfalls;
+pub(super) mod anomalies;
+pub(super) mod shortfalls;
 
 use super::{Context, Outcome, policies, refuse, sessions, storage::gc};
 use crate::{

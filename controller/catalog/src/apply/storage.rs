@@ -1,8 +1,8 @@
 //! Commands for stores and their objects: garbage collection, damage, replicas, imports and keys.
 
-mod damage;
-mod gc;
-mod reimport;
-mod replicas;
-mod rotation;
-mod takeover;
+pub(super) mod damage;
+pub(super) mod gc;
+pub(super) mod reimport;
+pub(super) mod replicas;
+pub(super) mod rotation;
+pub(super) mod takeover;

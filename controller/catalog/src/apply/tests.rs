@@ -7,7 +7,7 @@ use crate::{
     testing::{VAULT, World, commit, create_job, finish, name, open, outcome, register, source, use_token},
 };
 use holdfast_core::{
-    ClusterId, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, VaultId, limits,
+    HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, VaultId, limits,
 };
 
 mod access;

@@ -254,7 +254,7 @@ impl Catalog {
     }
 
     /// Whether proposals wait for free space.
-    pub(crate) fn is_log_disk_full(&self) -> bool {
+    pub fn is_log_disk_full(&self) -> bool {
         self.log.is_disk_full()
     }
 

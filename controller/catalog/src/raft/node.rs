@@ -248,7 +248,7 @@ async fn build_snapshots(
 }
 
 /// Builds a snapshot and forgets all entries up to the one that was applied last. A follower that still needs one gets the snapshot.
-pub(crate) async fn clear_log(
+pub async fn clear_log(
     raft: &Raft,
     applied: u64,
 ) -> std::result::Result<(), openraft::error::Fatal<u64>> {

@@ -11,7 +11,7 @@ const RESERVE_BYTES: u64 = 16 << 20;
 const START_BYTES: u64 = 4 << 20;
 
 /// Allocates the reserve, or releases a part of it if the disk is full. A failure is only logged.
-pub(crate) fn adjust(data_dir: &Path) {
+pub fn adjust(data_dir: &Path) {
     let path = data_dir.join(FILE);
     if let Err(error) = resize(&path) {
         tracing::warn!(%error, path = %path.display(), "cannot reserve space for starting on a full disk");

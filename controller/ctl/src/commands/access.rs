@@ -1,9 +1,9 @@
 //! Commands for identities, keys, approvals and the audit log.
 
-mod admin;
+pub(crate) mod admin;
 pub(crate) mod approve;
-mod audit;
-mod certificates;
-mod key;
-mod token;
-mod user;
+pub(crate) mod audit;
+pub(super) mod certificates;
+pub(crate) mod key;
+pub(crate) mod token;
+pub(crate) mod user;

@@ -62,7 +62,7 @@ impl Subject {
     }
 }
 
-pub(super) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
+pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
     let format = args.output.output;
     let mut applied = Vec::new();
     let mut ended = Ok(());
@@ -257,7 +257,7 @@ async fn current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
     Ok(current)
 }
 
-pub(super) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -> Result<()> {
+pub(crate) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -> Result<()> {
     let documents = document::load(files)?;
     let current = current(cluster, &documents).await?;
     let mut text = String::new();
@@ -332,7 +332,7 @@ struct Deleted {
     outcome: &'static str,
 }
 
-pub(super) async fn delete(
+pub(crate) async fn delete(
     cluster: &Cluster,
     kind: DeleteKind,
     name: &str,

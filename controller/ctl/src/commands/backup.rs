@@ -1,15 +1,14 @@
 //! `backup run`.
 
-mod check;
-mod create;
-mod group;
+pub(crate) mod check;
+pub(crate) mod create;
+pub(crate) mod group;
 pub(crate) mod job;
-mod journal;
-mod retention;
+pub(crate) mod journal;
+pub(crate) mod retention;
 mod run_notes;
-mod snapshot;
+pub(crate) mod snapshot;
 
-pub(super) use create::create;
 
 use crate::{
     cluster::{Cluster, job_id, request_id, retry, wire_source},
@@ -26,7 +25,7 @@ struct Started {
 }
 
 /// What is to be backed up, and by whom if that was said.
-pub(super) struct Wanted {
+pub(crate) struct Wanted {
     pub source: SourceRef,
     pub agent: Option<Name>,
 }
@@ -48,7 +47,7 @@ async fn planned_run(cluster: &Cluster, source: &SourceRef) -> Result<Option<Job
     found.map(|job| job_id(&job.id)).transpose()
 }
 
-pub(super) async fn run(cluster: &Cluster, wanted: &Wanted, wait: bool, format: Format) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, wanted: &Wanted, wait: bool, format: Format) -> Result<()> {
     let Wanted { source, agent } = wanted;
     let request = v1::RunBackupRequest {
         request_id: request_id(),

@@ -1,7 +1,7 @@
 //! `ls` and `cat`.
 
-mod compare;
-mod find;
+pub(crate) mod compare;
+pub(crate) mod find;
 mod gather;
 
 use super::data;
@@ -125,7 +125,7 @@ impl Row for EntryRow {
     }
 }
 
-pub(super) async fn ls(
+pub(crate) async fn ls(
     cluster: &Cluster,
     address: &Address,
     path: Option<&OsStr>,
@@ -147,7 +147,7 @@ pub(super) async fn ls(
     output::print(&output::rows(&rows, format)?)
 }
 
-pub(super) async fn cat(cluster: &Cluster, address: &Address, path: &OsStr) -> Result<()> {
+pub(crate) async fn cat(cluster: &Cluster, address: &Address, path: &OsStr) -> Result<()> {
     let snapshot = data::open_address(cluster, address).await?;
     let out = BufWriter::with_capacity(OUT_BUFFER, std::io::stdout());
     match snapshot.read_file(path.as_bytes(), out).await {

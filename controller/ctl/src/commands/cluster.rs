@@ -1,9 +1,9 @@
 //! Commands for the controllers: their addresses, membership, sites and failover.
 
-mod address;
+pub(crate) mod address;
 mod failback;
 mod forced;
 mod former_tails;
 mod member_addresses;
-mod members;
-mod site;
+pub(crate) mod members;
+pub(crate) mod site;

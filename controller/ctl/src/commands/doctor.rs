@@ -81,7 +81,7 @@ impl Checks {
     }
 }
 
-pub(super) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format) -> Result<()> {
+pub(crate) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format) -> Result<()> {
     let mut checks = Checks::default();
     if let Some(context) = local(config_dir, &mut checks) {
         match Cluster::connect(context, crate::report::notices()).await {

@@ -25,7 +25,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Clears a terminal and goes to its upper left corner.
 const CLEAR: &str = "\x1b[2J\x1b[H";
 
-pub(super) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
+pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
     let query = Query {
         name: args.name.as_deref(),
         include_deleted: args.include_deleted,
@@ -59,7 +59,7 @@ pub(super) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
     }
 }
 
-pub(super) async fn describe(cluster: &Cluster, args: &DescribeArgs) -> Result<()> {
+pub(crate) async fn describe(cluster: &Cluster, args: &DescribeArgs) -> Result<()> {
     if !matches!(args.output, Format::Yaml | Format::Json) {
         return Err(invalid("describe supports only yaml and json output")
             .with_hint("for tables, use holdfastctl get"));

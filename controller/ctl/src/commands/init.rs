@@ -29,7 +29,7 @@ use std::{
 /// Everyone may read the configuration: it holds no secret.
 const CONFIG_MODE: u32 = 0o644;
 
-pub(super) fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
+pub(crate) fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
     found(config_dir, args, "holdfastctl token create HOST --out HOST.token")
 }
 

@@ -35,7 +35,7 @@ struct Stored {
     is_incomplete: bool,
 }
 
-pub(super) async fn run(cluster: &Cluster, args: &LogsArgs) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, args: &LogsArgs) -> Result<()> {
     let query = query_of(args)?;
     let sources = apply::sources(cluster).await?;
     match sources.iter().find(|row| row.name == args.source) {
@@ -57,7 +57,7 @@ pub(super) async fn run(cluster: &Cluster, args: &LogsArgs) -> Result<()> {
     deliver(open(cluster, &args.source).await?, &query, args).await
 }
 
-pub(super) async fn run_from_store(args: &LogsArgs) -> Result<()> {
+pub(crate) async fn run_from_store(args: &LogsArgs) -> Result<()> {
     let query = query_of(args)?;
     let (Some(from), Some(kit)) = (&args.from, &args.kit) else {
         return Err(invalid("--from and --kit are required"));
@@ -68,14 +68,14 @@ pub(super) async fn run_from_store(args: &LogsArgs) -> Result<()> {
 }
 
 /// False if the sources cannot be listed; the restore of a snapshot then reports the cause.
-pub(super) async fn is_log_source(cluster: &Cluster, source: &SourceRef) -> bool {
+pub(crate) async fn is_log_source(cluster: &Cluster, source: &SourceRef) -> bool {
     let sources = apply::sources(cluster).await.unwrap_or_default();
     sources
         .iter()
         .any(|row| row.name == *source && row.kind == holdfast_logs::KIND)
 }
 
-pub(super) async fn restore(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<()> {
+pub(crate) async fn restore(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<()> {
     let mut query = restore_query(&args.files, &args.target)?;
     match address.at {
         At::Latest => {}
@@ -97,7 +97,7 @@ pub(super) async fn restore(cluster: &Cluster, address: &Address, args: &Restore
     .await
 }
 
-pub(super) async fn recover(args: &RecoverArgs) -> Result<()> {
+pub(crate) async fn recover(args: &RecoverArgs) -> Result<()> {
     let source: SourceRef = args
         .snapshot
         .as_deref()

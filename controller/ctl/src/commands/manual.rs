@@ -11,13 +11,13 @@ use holdfast_core::{ErrorKind, message};
 
 const PROGRAM: &str = "holdfastctl";
 
-pub(super) fn completion(shell: Shell) -> Result<()> {
+pub(crate) fn completion(shell: Shell) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), PROGRAM, &mut script);
     print_bytes(&script)
 }
 
-pub(super) fn man(args: &ManArgs) -> Result<()> {
+pub(crate) fn man(args: &ManArgs) -> Result<()> {
     let mut command = Cli::command();
     // Gives commands below others their whole names.
     command.build();

@@ -36,7 +36,7 @@ impl Row for Tested {
     }
 }
 
-pub(super) async fn test(cluster: &Cluster, channel: Option<&Name>, format: Format) -> Result<()> {
+pub(crate) async fn test(cluster: &Cluster, channel: Option<&Name>, format: Format) -> Result<()> {
     let request = v1::TestChannelsRequest {
         channel: channel.map(ToString::to_string).unwrap_or_default(),
     };

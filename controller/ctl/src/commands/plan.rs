@@ -1,6 +1,6 @@
 //! `plan`: checks and runs recovery plans, and controls their runs.
 
-pub(super) mod drill;
+pub(crate) mod drill;
 mod follow;
 mod protect;
 mod summary;
@@ -17,7 +17,7 @@ use holdfast_proto::v1;
 use holdfast_recovery::{RecoveryPlan, RunKind};
 use std::io::{IsTerminal as _, stdin, stdout};
 
-pub(super) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
     let request = |run: String, action: &str| v1::ControlRecoveryRunRequest {
         request_id: request_id(),
         run,

@@ -2,7 +2,7 @@
 
 pub(super) mod findings;
 mod locked;
-pub(super) mod rebuild;
+pub(crate) mod rebuild;
 
 use super::restore;
 use crate::{
@@ -112,7 +112,7 @@ impl Row for RecoveredRow {
     }
 }
 
-pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
+pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
     let store = open_store(args, &kit).await?;
     let Some(snapshot) = &args.snapshot else {

@@ -6,7 +6,7 @@ mod confirm;
 pub(crate) mod description;
 mod dump;
 mod git;
-mod group;
+pub(crate) mod group;
 mod kubernetes;
 pub(super) mod on_agent;
 mod owners;
@@ -37,7 +37,7 @@ use holdfast_restore::RestoreOptions;
 use report::{Removals, finish};
 use std::sync::{Arc, atomic::Ordering};
 
-pub(super) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<()> {
     let mut request = request::from_args(address, args);
     if let Some((plan, restore)) = prepare_without_keys(cluster, &request).await? {
         git::check_kind(&args.git, None)?;

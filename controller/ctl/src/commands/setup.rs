@@ -27,7 +27,7 @@ const AGENT_CONFIG: &str = "/etc/holdfast/agent.toml";
 /// How long to wait for the new agent to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
+pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
     let agent = args.agent.clone().map_or_else(host_name, Ok)?;
     check_host(&args.allow)?;
     let controller_dir = Path::new(init::SERVICE_CONFIG_DIR);

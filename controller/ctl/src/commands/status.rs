@@ -339,7 +339,7 @@ pub(crate) async fn report(cluster: &Cluster) -> Result<Status> {
     Ok(status)
 }
 
-pub(super) async fn run(cluster: &Cluster, is_check: bool, format: Format) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, is_check: bool, format: Format) -> Result<()> {
     let status = report(cluster).await?;
     output::print(&match format {
         Format::Json | Format::Yaml => output::value(&status, format)?,

@@ -1,8 +1,8 @@
 //! `store`, `snapshot protect`, and what `apply`, `get` and `delete` do with stores.
 
-mod gc;
-mod takeover;
-mod verify;
+pub(crate) mod gc;
+pub(crate) mod takeover;
+pub(crate) mod verify;
 
 use super::recover::rebuild::quoted;
 use crate::{
@@ -28,7 +28,7 @@ struct Pruned<'a> {
     listed: &'a [String],
 }
 
-pub(super) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> {
     match command {
         StoreCommand::Claim { name, output } => claim(cluster, &name, output.output).await,
         StoreCommand::Prune {
@@ -104,7 +104,7 @@ struct Protected<'a> {
     bytes: u64,
 }
 
-pub(super) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()> {
+pub(crate) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()> {
     let (snapshot, until) = (
         resolve_id(cluster, &args.snapshot).await?.1,
         super::backup::snapshot::time_of("--until", &args.until)?,

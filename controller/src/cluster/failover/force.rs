@@ -132,7 +132,7 @@ impl LocalMember {
     }
 
     /// Ends this member's leadership. openraft does that only when it sees a leader of a later term.
-    pub(super) async fn step_down(&self) -> Result<()> {
+    pub(crate) async fn step_down(&self) -> Result<()> {
         let raft = self.catalog.raft();
         let term = raft.server_metrics().borrow().vote.leader_id.term + 1;
         let request = AppendEntriesRequest {
@@ -145,7 +145,7 @@ impl LocalMember {
     }
 
     /// Whether this member has learned that a forced failover replaced its generation.
-    pub(super) fn is_superseded(&self) -> bool {
+    pub(crate) fn is_superseded(&self) -> bool {
         let newest = split::generation_of(self.peers.directory().version);
         split::generation(&self.catalog.view()).is_ok_and(|own| own < newest)
     }

@@ -30,7 +30,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    pub(super) fn new(model: &Model, preferred_site: Name, home_site: Name) -> Self {
+    pub(crate) fn new(model: &Model, preferred_site: Name, home_site: Name) -> Self {
         let (members, designed) = (|| model.nodes.iter().map(|node| &node.status), model.designed());
         let names: BTreeSet<&Name> = members().map(|member| &member.site).collect();
         let status = |site: &Name| {

@@ -30,7 +30,7 @@ const RETURN_MEMORY: Duration = Duration::from_secs(3600);
 
 impl LocalMember {
     /// This member's site.
-    pub(super) fn site(&self) -> Result<Name> {
+    pub(crate) fn site(&self) -> Result<Name> {
         let roster = self.catalog.view().roster()?;
         match roster.as_ref().and_then(|roster| roster.member(self.id())) {
             Some(own) => Ok(own.site.clone()),
@@ -48,7 +48,7 @@ impl LocalMember {
     }
 
     /// Records this member's store under its site.
-    pub(super) async fn record_store(&self, catalog: &Catalog) -> Result<()> {
+    pub(crate) async fn record_store(&self, catalog: &Catalog) -> Result<()> {
         let command = Command::AddStore {
             store: self.copy.store.id(),
             site: self.site()?,
@@ -58,7 +58,7 @@ impl LocalMember {
     }
 
     /// A site consists of either members or secondary stores, so that a policy which names it has one meaning.
-    pub(super) fn check_site_is_free(&self, site: &Name) -> Result<()> {
+    pub(crate) fn check_site_is_free(&self, site: &Name) -> Result<()> {
         for store in self.catalog.view().replicas()? {
             if serde_json::from_str::<StoreDocument>(&store.document).is_ok_and(|store| store.site == *site) {
                 return Err(conflict(format!(
@@ -119,7 +119,7 @@ impl LocalMember {
 }
 
 /// Starts a handover once a member at the preferred site has been ready for long enough. Runs for the whole tenure.
-pub(super) async fn return_to_preferred(member: Arc<LocalMember>) {
+pub(crate) async fn return_to_preferred(member: Arc<LocalMember>) {
     member.clustered().await;
     let mut ready_since = Instant::now();
     loop {

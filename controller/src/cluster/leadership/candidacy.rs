@@ -8,13 +8,13 @@ use std::{
 };
 
 /// Distinguishes this process from others with the same node ID and key.
-pub(super) fn instance() -> u64 {
+pub(crate) fn instance() -> u64 {
     static INSTANCE: LazyLock<u64> = LazyLock::new(|| <(u64, u64)>::from(ulid::Ulid::generate()).1);
     *INSTANCE
 }
 
 /// Whether member `own` may campaign. `reports` holds those of all reachable members, and its own.
-pub(super) fn may_campaign(own: u64, voters: &[BTreeSet<u64>], reports: &BTreeMap<u64, Arc<Report>>) -> bool {
+pub(crate) fn may_campaign(own: u64, voters: &[BTreeSet<u64>], reports: &BTreeMap<u64, Arc<Report>>) -> bool {
     let Some(candidate) = reports.get(&own) else {
         return false;
     };

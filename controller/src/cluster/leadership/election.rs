@@ -11,10 +11,10 @@ use std::{
 };
 
 /// Time that each candidate has before the next one tries.
-pub(super) const TURN: Duration = Duration::from_millis(LEASE_MS + 150);
+pub(crate) const TURN: Duration = Duration::from_millis(LEASE_MS + 150);
 
 /// Whether the selected members are a majority of each voter set. There are two sets during a membership change.
-pub(super) fn is_quorum(voters: &[BTreeSet<u64>], selected: impl Fn(u64) -> bool) -> bool {
+pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], selected: impl Fn(u64) -> bool) -> bool {
     !voters.is_empty()
         && voters
             .iter()
@@ -23,7 +23,7 @@ pub(super) fn is_quorum(voters: &[BTreeSet<u64>], selected: impl Fn(u64) -> bool
 
 /// How long the cluster must have been without a leader before member `own` campaigns; none if it should not.
 /// `reports` holds those of all reachable members, and its own.
-pub(super) fn delay(
+pub(crate) fn delay(
     own: u64,
     voters: &[BTreeSet<u64>],
     reports: &BTreeMap<u64, Arc<Report>>,

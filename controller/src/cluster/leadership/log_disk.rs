@@ -23,7 +23,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const PROBE_FILE: &str = "raft/probe";
 
 /// An idle member writes nothing, so without this test a hung or full disk would first be noticed when its vote is needed.
-pub(super) async fn probe_log_disk(member: Arc<LocalMember>) {
+pub(crate) async fn probe_log_disk(member: Arc<LocalMember>) {
     loop {
         sleep(PROBE_INTERVAL).await;
         // The only member has to keep serving restores.

@@ -14,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a channel has failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(super) async fn notify(member: Arc<LocalMember>) {
+pub(crate) async fn notify(member: Arc<LocalMember>) {
     let cluster = loop {
         // A new member has no catalog until it has been added.
         if let Ok(Some(meta)) = member.catalog.view().meta() {

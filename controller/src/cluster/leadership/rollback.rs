@@ -17,24 +17,24 @@ use std::sync::Arc;
 use tokio::time::sleep;
 
 /// The problem of a forked member.
-pub(super) const FORKED: &str = "it has acknowledged changes that the leader lacks";
+pub(crate) const FORKED: &str = "it has acknowledged changes that the leader lacks";
 const FORKED_CAUSE: &str = "the disks of the other members were rolled back";
 /// Marks a forked member, because a catalog snapshot does not reveal the fork again after a restart.
 const FORKED_FILE: &str = "forked";
 const REFILLED: &str = "the disks of other members were rolled back";
 
 impl LocalMember {
-    pub(super) fn is_forked(&self) -> bool {
+    pub(crate) fn is_forked(&self) -> bool {
         self.state.lock().problems.contains_key(FORKED)
     }
 
     /// Reads the mark of an earlier process.
-    pub(super) fn load_forked(&self) {
+    pub(crate) fn load_forked(&self) {
         let is_forked = self.config.data_dir.join(FORKED_FILE).exists();
         self.set_problem(FORKED, is_forked.then_some(FORKED_CAUSE));
     }
 
-    pub(super) async fn set_forked(&self, is_forked: bool) -> Result<()> {
+    pub(crate) async fn set_forked(&self, is_forked: bool) -> Result<()> {
         if self.is_forked() == is_forked {
             return Ok(());
         }
@@ -52,7 +52,7 @@ impl LocalMember {
 
     /// Passes a leader's entries to Raft, unless they belong to another history. openraft would panic, or apply them on
     /// top of this member's catalog.
-    pub(super) async fn append(
+    pub(crate) async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<u64>> {
@@ -70,7 +70,7 @@ impl LocalMember {
     }
 
     /// Refuses a snapshot that would replace the catalog of a forked member.
-    pub(super) async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> Result<()> {
+    pub(crate) async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> Result<()> {
         self.check_history(vote, last.into_iter()).await?;
         if self.is_forked() { Err(forked()) } else { Ok(()) }
     }
@@ -99,7 +99,7 @@ impl LocalMember {
 
 /// A leader cannot expel rolled-back members if it needs them for its quorum. It then starts a new term, in which they are
 /// refilled like members that lag.
-pub(super) async fn refill_majority(member: Arc<LocalMember>) {
+pub(crate) async fn refill_majority(member: Arc<LocalMember>) {
     loop {
         sleep(POLL_INTERVAL).await;
         let (voters, mut reverted) = (member.voter_sets(), member.peers.reverted.lock().clone());

@@ -9,12 +9,12 @@ use std::cmp::Reverse;
 const SKEW_MAX_MS: u64 = 5 * 60 * 1000;
 
 /// Whether a clock offset in milliseconds is too large.
-pub(super) fn is_skewed(offset: i64) -> bool {
+pub(crate) fn is_skewed(offset: i64) -> bool {
     offset.unsigned_abs() > SKEW_MAX_MS
 }
 
 /// An offset in words, to be followed by the name of the other clock's member.
-pub(super) fn describe(offset: i64) -> String {
+pub(crate) fn describe(offset: i64) -> String {
     let direction = if offset > 0 { "ahead of" } else { "behind" };
     // To the nearest minute, or an offset of three hours less a millisecond would read as two hours.
     let rounded = (offset.unsigned_abs() + 30_000) / 60_000 * 60_000;
@@ -22,7 +22,7 @@ pub(super) fn describe(offset: i64) -> String {
 }
 
 /// How `wall` differs from `reference`, in words; none if they agree.
-pub(super) fn difference(wall: UnixMillis, reference: UnixMillis) -> Option<String> {
+pub(crate) fn difference(wall: UnixMillis, reference: UnixMillis) -> Option<String> {
     let offset = wall.checked_signed_diff(reference).unwrap_or(i64::MAX);
     is_skewed(offset).then(|| describe(offset))
 }

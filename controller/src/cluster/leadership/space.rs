@@ -36,7 +36,7 @@ impl StoreSpace {
 
 /// Whether member `id` should leave leadership to another, given the stores of the in-sync voters. That helps only if
 /// `min_copies` of them have space. Otherwise it would merely interrupt the garbage collection that is needed.
-pub(super) fn should_yield(
+pub(crate) fn should_yield(
     id: u64,
     stores: &BTreeMap<u64, StoreSpace>,
     min_copies: usize,

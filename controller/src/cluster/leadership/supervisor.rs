@@ -29,7 +29,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// After a failed activation, other members are preferred for this long.
 const ACTIVATION_BACKOFF: Duration = Duration::from_secs(10);
 
-pub(super) struct Supervisor {
+pub(crate) struct Supervisor {
     pub member: Arc<LocalMember>,
     pub acceptor: Acceptor,
     pub services: Services,
@@ -39,7 +39,7 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// Runs until the process stops.
-    pub(super) async fn run(&self) -> Result<()> {
+    pub(crate) async fn run(&self) -> Result<()> {
         let member = &self.member;
         if !member.is_clustered() {
             self.serve(0).await?;
@@ -128,7 +128,7 @@ impl Supervisor {
 }
 
 /// openraft cannot transfer leadership. The leader falls silent and names a successor, which campaigns once the lease expires.
-pub(super) async fn hand_over(member: &LocalMember, successor: u64) {
+pub(crate) async fn hand_over(member: &LocalMember, successor: u64) {
     let raft = member.catalog.raft();
     tracing::info!(node = successor, "handing leadership over");
     let wait = raft.wait(Some(HANDOVER_TIMEOUT));
@@ -158,7 +158,7 @@ pub(super) async fn hand_over(member: &LocalMember, successor: u64) {
     }
 }
 
-pub(super) fn check_not_retired(member: &LocalMember) -> Result<()> {
+pub(crate) fn check_not_retired(member: &LocalMember) -> Result<()> {
     if !member.peers.is_retired(member.peers.fingerprint()) {
         return Ok(());
     }

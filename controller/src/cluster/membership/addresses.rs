@@ -58,7 +58,7 @@ impl LocalMember {
 
     /// Uses other addresses until the list of members changes or this process exits. Needs no quorum. Returns why the
     /// remaining ones are not used.
-    pub(super) async fn locate(&self, requested: Vec<v1::MemberAddress>) -> Result<Vec<String>> {
+    pub(crate) async fn locate(&self, requested: Vec<v1::MemberAddress>) -> Result<Vec<String>> {
         let roster = self.roster().ok_or_else(not_a_cluster)?;
         let mut others = resolve(&roster, requested)?;
         others.retain(|(member, _)| member.peer.id != self.id());
@@ -119,7 +119,7 @@ impl LocalMember {
 
 /// Fails if another process answers as this member. Must be called before this one listens. A failed probe proves
 /// nothing, because a host behind NAT may be unable to reach its own address.
-pub(super) async fn refuse_if_running(peers: &Peers, name: &Name) -> Result<()> {
+pub(crate) async fn refuse_if_running(peers: &Peers, name: &Name) -> Result<()> {
     let Ok(own) = peers.get(peers.id) else {
         return Ok(());
     };

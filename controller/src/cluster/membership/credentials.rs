@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use std::{path::PathBuf, sync::Arc};
 use tokio::sync::SetOnce;
 
-pub(super) struct Credentials {
+pub(crate) struct Credentials {
     dir: PathBuf,
     certificates: SetOnce<Arc<Certificates>>,
     /// The key of the first CA. Locked during its installation.
@@ -25,7 +25,7 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    pub(super) fn new(dir: PathBuf, identity: Option<ControllerIdentity>) -> Result<Self> {
+    pub(crate) fn new(dir: PathBuf, identity: Option<ControllerIdentity>) -> Result<Self> {
         Ok(Self {
             certificates: SetOnce::new_with(
                 identity.map(|identity| Certificates::new(dir.clone(), identity)),
@@ -35,7 +35,7 @@ impl Credentials {
         })
     }
 
-    pub(super) fn get(&self) -> Result<&Arc<Certificates>> {
+    pub(crate) fn get(&self) -> Result<&Arc<Certificates>> {
         self.certificates.get().ok_or_else(|| {
             Error::refused(
                 ErrorKind::Unavailable,
@@ -44,11 +44,11 @@ impl Credentials {
         })
     }
 
-    pub(super) async fn wait(&self) -> Arc<Certificates> {
+    pub(crate) async fn wait(&self) -> Arc<Certificates> {
         Arc::clone(self.certificates.wait().await)
     }
 
-    pub(super) fn server_tls(&self) -> Result<ServerTls> {
+    pub(crate) fn server_tls(&self) -> Result<ServerTls> {
         let identity = self.get()?.current();
         Ok(ServerTls {
             identity: identity.tls.clone(),
@@ -56,7 +56,7 @@ impl Credentials {
         })
     }
 
-    pub(super) fn request_ca(&self) -> Result<Vec<u8>> {
+    pub(crate) fn request_ca(&self) -> Result<Vec<u8>> {
         match self.certificates.get() {
             Some(certificates) => certificates.request_ca(),
             None => self.first_key.lock().certificate_request().map_err(lift),
@@ -64,7 +64,7 @@ impl Credentials {
     }
 
     /// Blocks on the disk.
-    pub(super) fn install_ca(&self, name: &Name, grant: CaGrant) -> Result<()> {
+    pub(crate) fn install_ca(&self, name: &Name, grant: CaGrant) -> Result<()> {
         let (key, certificate) = (self.first_key.lock(), grant.certificate.into_vec());
         if let Some(certificates) = self.certificates.get() {
             return certificates.take_ca(certificate);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// The peer key and its certificate.
-pub(super) const PEER_KEY_FILE: &str = "peer.pem";
+pub(crate) const PEER_KEY_FILE: &str = "peer.pem";
 
 /// The peers to trust. Members pass newer versions to each other, so that one which was offline learns of a new leader's key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ impl Directory {
     ///
     /// A new member replays the log, which contains rosters from before it was added. Adopting one of those would make it
     /// refuse the current leader, and all members of that roster may have been replaced since.
-    pub(super) fn supersedes(&self, known: &Self, key: &Name) -> bool {
+    pub(crate) fn supersedes(&self, known: &Self, key: &Name) -> bool {
         let mut keys = self.peers.iter().map(|peer| &peer.key).chain(&self.retired);
         self.version > known.version && (known.version > 0 || keys.any(|listed| listed == key))
     }
@@ -68,7 +68,7 @@ impl MemberFile {
             .map_err(|error| Error::corrupt(path.display().to_string(), error.to_string()))
     }
 
-    pub(super) fn save(&self, identity_dir: &Path) -> Result<()> {
+    pub(crate) fn save(&self, identity_dir: &Path) -> Result<()> {
         let bytes = serde_json::to_vec_pretty(self).map_err(|error| Error::Internal(error.to_string()))?;
         durable::replace(&identity_dir.join(MEMBER_FILE), &bytes)
     }

@@ -57,7 +57,7 @@ impl LocalMember {
     }
 
     /// Durably locks programs below `level` out of this member's state.
-    pub(super) async fn raise_level(&self, level: u8) -> Result<()> {
+    pub(crate) async fn raise_level(&self, level: u8) -> Result<()> {
         if level > CLUSTER_LEVEL {
             return Err(conflict(format!(
                 "controller {} does not support cluster level {level}",

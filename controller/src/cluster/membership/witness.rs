@@ -17,10 +17,10 @@ use holdfast_store::MemStore;
 use tokio::time::sleep;
 
 /// Stands for the store in the member file of a witness that has started before.
-pub(super) const NO_STORE: StoreId = StoreId([0; 16]);
+pub(crate) const NO_STORE: StoreId = StoreId([0; 16]);
 
 /// Checks that this controller joined as a witness and still has its log. Returns a store that stays empty.
-pub(super) async fn open(config: &Config, node: &Node, file: &mut MemberFile) -> Result<MemStore> {
+pub(crate) async fn open(config: &Config, node: &Node, file: &mut MemberFile) -> Result<MemStore> {
     let refuse = |text: String| Err(Error::refused(ErrorKind::Conflict, text));
     let (name, data_dir) = (file.name.clone(), config.data_dir.display());
     match file.store {
@@ -53,7 +53,7 @@ pub(super) async fn open(config: &Config, node: &Node, file: &mut MemberFile) ->
 
 /// A witness wins an election when it has the longest surviving log. It replicates that log and hands over as soon as
 /// another member can serve. Returns only when this member has been removed.
-pub(super) async fn supervise(member: &LocalMember) -> Result<()> {
+pub(crate) async fn supervise(member: &LocalMember) -> Result<()> {
     loop {
         check_not_retired(member)?;
         if member.leads()

@@ -34,7 +34,7 @@ const SCRUB_SHARES: u64 = 30 * 24;
 
 impl LocalCopy {
     /// Compares the store with the catalog and repairs it. Objects selected by `reads` are also read and hashed.
-    pub(super) async fn scan(
+    pub(crate) async fn scan(
         &self,
         reads: impl Fn(&Object) -> bool + Copy + Send + Sync + 'static,
     ) -> Result<ScanOutcome> {
@@ -145,7 +145,7 @@ struct Progress {
 }
 
 /// Runs for the life of the process.
-pub(super) async fn keep_complete(member: Arc<LocalMember>) {
+pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
     let mut progress = Progress {
         scrubbed_hour: member.catalog.now() / HOUR_MS,
         swept: 0,
@@ -219,7 +219,7 @@ async fn pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
 }
 
 /// Compares an in-sync follower's stream tails with the active member's: once in each tenure, and while one is damaged.
-pub(super) async fn keep_tails_current(member: Arc<LocalMember>) {
+pub(crate) async fn keep_tails_current(member: Arc<LocalMember>) {
     const PROBLEM: &str = "cannot update its copy of the stream tails";
     let (copy, mut compared_in) = (&member.copy, None);
     loop {
@@ -242,7 +242,7 @@ pub(super) async fn keep_tails_current(member: Arc<LocalMember>) {
 }
 
 /// Writes key objects and catalog copies to this member's store whenever no tenure does so.
-pub(super) async fn keep_recoverable(member: Arc<LocalMember>) {
+pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
     const PROBLEM: &str = "cannot write keys and catalog copies to its store";
     let is_follower = || member.copy.gate.try_read().is_ok();
     loop {

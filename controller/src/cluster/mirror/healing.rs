@@ -7,14 +7,14 @@ use holdfast_core::StoreId;
 use holdfast_store::{Area, Listed, ObjectName, Space, Store, StoreError, Upload};
 use std::{path::Path, sync::Arc};
 
-pub(super) struct HealingStore {
+pub(crate) struct HealingStore {
     copy: Arc<LocalCopy>,
     /// Many readers hit the same corrupt pack at once; one of them fetches it.
     healing: crate::storage::objects::Locks,
 }
 
 impl HealingStore {
-    pub(super) fn new(copy: Arc<LocalCopy>) -> Self {
+    pub(crate) fn new(copy: Arc<LocalCopy>) -> Self {
         Self {
             copy,
             healing: Default::default(),

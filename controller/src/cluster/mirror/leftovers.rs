@@ -20,7 +20,7 @@ use tokio::{
 };
 
 /// The problem of a member with unknown roots.
-pub(super) const UNKNOWN_ROOTS: &str = "its store has backups that the catalog lacks";
+pub(crate) const UNKNOWN_ROOTS: &str = "its store has backups that the catalog lacks";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Most objects that are tracked. The hourly scan finds further ones again.
 const TRACKED_MAX: usize = 50_000;
@@ -85,7 +85,7 @@ impl Leftovers {
 }
 
 /// Runs for the life of the process.
-pub(super) async fn keep_swept(member: Arc<LocalMember>) {
+pub(crate) async fn keep_swept(member: Arc<LocalMember>) {
     loop {
         sleep(SWEEP_INTERVAL).await;
         // Expected during a failover, and while the leader runs an older version.
@@ -97,7 +97,7 @@ pub(super) async fn keep_swept(member: Arc<LocalMember>) {
 
 impl LocalMember {
     /// On the active member: the objects that are neither in its store nor in the catalog.
-    pub(super) async fn find_unused(&self, names: Vec<String>) -> Result<Vec<String>> {
+    pub(crate) async fn find_unused(&self, names: Vec<String>) -> Result<Vec<String>> {
         let mut absent = Vec::new();
         for name in names {
             let name: ObjectName = name.parse()?;

@@ -28,7 +28,7 @@ use std::{
 /// A follower keeps this fraction of its reserve free. The leader stops earlier, so equal disks refuse at the leader first.
 pub(super) const RESERVE_DIVISOR: u64 = 4;
 
-pub(super) struct LocalCopy {
+pub(crate) struct LocalCopy {
     pub view: CatalogView,
     pub store: Arc<dyn Store>,
     pub index: Arc<ChunkIndex>,
@@ -53,7 +53,7 @@ pub(super) struct LocalCopy {
 }
 
 impl LocalCopy {
-    pub(super) fn new(
+    pub(crate) fn new(
         view: CatalogView,
         store: Arc<dyn Store>,
         index: Arc<ChunkIndex>,
@@ -87,7 +87,7 @@ impl LocalCopy {
     }
 
     /// Starts a write of `len` bytes, if there is space for it.
-    pub(super) async fn begin_write(&self, len: u64) -> Result<Box<dyn Upload>> {
+    pub(crate) async fn begin_write(&self, len: u64) -> Result<Box<dyn Upload>> {
         let space = self.store.space().await?;
         if space.free < (reserve_of(self.reserve, space.total) / RESERVE_DIVISOR).saturating_add(len) {
             return Err(Error::refused(
@@ -99,7 +99,7 @@ impl LocalCopy {
     }
 
     /// Completes a write for the leader. Success makes this member a holder of the object.
-    pub(super) async fn hold(&self, kind: ObjectKind, upload: Box<dyn Upload>) -> Result<()> {
+    pub(crate) async fn hold(&self, kind: ObjectKind, upload: Box<dyn Upload>) -> Result<()> {
         let not_ready = |why| Error::refused(ErrorKind::Unavailable, why);
         let _follower = self
             .gate
@@ -147,7 +147,7 @@ impl LocalCopy {
         Ok(())
     }
 
-    pub(super) fn pending_root(&self, kind: ObjectKind) -> Result<Option<PendingRoot>> {
+    pub(crate) fn pending_root(&self, kind: ObjectKind) -> Result<Option<PendingRoot>> {
         match kind {
             ObjectKind::Root(_, id) => self.view.pending_root(id),
             _ => Ok(None),
@@ -206,7 +206,7 @@ impl LocalCopy {
         Ok(None)
     }
 
-    pub(super) fn is_known_corrupt(&self, object: &Object) -> Result<bool> {
+    pub(crate) fn is_known_corrupt(&self, object: &Object) -> Result<bool> {
         match object.kind {
             ObjectKind::Pack(id) => Ok(self.view.pack_damage(object.vault, id)?.is_some()),
             _ => Ok(false),
@@ -214,7 +214,7 @@ impl LocalCopy {
     }
 
     /// Brings the chunk index up to date. The caller holds the gate.
-    pub(super) async fn update_index(&self) -> Result<()> {
+    pub(crate) async fn update_index(&self) -> Result<()> {
         let applied = self.view.applied_index();
         let deleted_at = self.view.roster()?.map(|roster| roster.deleted_at);
         self.indexed.fetch_min(

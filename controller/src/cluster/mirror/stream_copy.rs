@@ -24,7 +24,7 @@ const FILL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl LocalCopy {
     /// The tails of this member.
-    pub(super) fn list_tails(&self) -> Vec<TailCopy> {
+    pub(crate) fn list_tails(&self) -> Vec<TailCopy> {
         let tails = self.tails.all();
         let copies = tails.iter().map(|tail| (tail, tail.state()));
         copies
@@ -33,12 +33,12 @@ impl LocalCopy {
             .collect()
     }
 
-    pub(super) fn has_tail(&self, copy: &TailCopy) -> Result<bool> {
+    pub(crate) fn has_tail(&self, copy: &TailCopy) -> Result<bool> {
         let tail = self.tails.get(&tail_id(&copy.name)?);
         Ok(tail.is_some_and(|tail| tail.state().has(copy.version)))
     }
 
-    pub(super) async fn export_tail(&self, name: &str) -> Result<Bytes> {
+    pub(crate) async fn export_tail(&self, name: &str) -> Result<Bytes> {
         let tail = self.tails.get(&tail_id(name)?);
         let tail =
             tail.ok_or_else(|| Error::refused(ErrorKind::Unavailable, "it has no such stream tail"))?;
@@ -47,7 +47,7 @@ impl LocalCopy {
     }
 
     /// Returns whether the frames are durable here. If not, this copy differs from the active member's and must be replaced.
-    pub(super) async fn append_to_tail(
+    pub(crate) async fn append_to_tail(
         &self,
         tenure: u64,
         name: &str,
@@ -65,7 +65,7 @@ impl LocalCopy {
     }
 
     /// Receives the active member's file.
-    pub(super) async fn replace_tail(
+    pub(crate) async fn replace_tail(
         &self,
         tenure: u64,
         copy: TailCopy,
@@ -140,7 +140,7 @@ impl LocalCopy {
 }
 
 /// Runs for the life of the process. A member that lacks packs keeps its frames, because it may lack the pages that cover them.
-pub(super) async fn keep_trimmed(copy: Arc<LocalCopy>) -> Result<()> {
+pub(crate) async fn keep_trimmed(copy: Arc<LocalCopy>) -> Result<()> {
     let is_complete = || {
         let counts = |roster: Roster| roster.is_in_sync(copy.peers.id) && copy.state.lock().missing == 0;
         copy.view.roster().is_ok_and(|roster| roster.is_none_or(counts))
@@ -157,7 +157,7 @@ fn check_not_newer(tail: &Tail, tenure: u64) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn tail_id(name: &str) -> Result<TailId> {
+pub(crate) fn tail_id(name: &str) -> Result<TailId> {
     TailId::from_file_name(name)
         .ok_or_else(|| Error::refused(ErrorKind::Invalid, "invalid name of a stream tail"))
 }

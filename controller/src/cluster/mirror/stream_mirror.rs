@@ -58,7 +58,7 @@ pub(crate) struct StreamMirror {
 
 impl StreamMirror {
     /// Must be called on the runtime of the tenure.
-    pub(super) fn start(copy: Arc<LocalCopy>, catalog: Catalog, tenure: u64) -> Arc<Self> {
+    pub(crate) fn start(copy: Arc<LocalCopy>, catalog: Catalog, tenure: u64) -> Arc<Self> {
         let mirror = Arc::new(Self {
             copy,
             catalog,
@@ -178,7 +178,7 @@ impl StreamMirror {
     }
 
     /// Updates all tails of a member, which may then report `index` as filled. Returns false if its tenure is not this one.
-    pub(super) async fn fill(self: Arc<Self>, id: u64, tenure: u64, index: u64) -> Result<bool> {
+    pub(crate) async fn fill(self: Arc<Self>, id: u64, tenure: u64, index: u64) -> Result<bool> {
         if tenure != self.tenure {
             return Ok(false);
         }

@@ -30,10 +30,10 @@ const SILENT_MAX: usize = limits::HANDSHAKES_MAX;
 /// Pause before that, so that a reconnecting fleet does not evict its own connections.
 const EVICTION_PAUSE: Duration = Duration::from_millis(4);
 /// Connections queued for an acceptor.
-pub(super) const ACCEPT_QUEUE: usize = 64;
+pub(crate) const ACCEPT_QUEUE: usize = 64;
 
 /// Serves the connections from a queue. They are passed as standard sockets, because they may change runtimes.
-pub(super) async fn serve_queue(
+pub(crate) async fn serve_queue(
     acceptor: Acceptor,
     queue: mpsc::Receiver<std::net::TcpStream>,
     routes: Routes,
@@ -53,7 +53,7 @@ pub(super) async fn serve_queue(
 }
 
 /// Accepts connections until it is dropped.
-pub(super) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> Result<()> {
+pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> Result<()> {
     let acceptor = Acceptor::for_peers(&member.peers.key, member.peers.clone()).map_err(lift)?;
     let (peers, queue) = mpsc::channel(ACCEPT_QUEUE);
     let mut tasks = JoinSet::new();
@@ -164,7 +164,7 @@ async fn connect(address: Option<String>) -> TcpStream {
 }
 
 /// Why no member serves, and what the operator can do.
-pub(super) fn outage(member: &LocalMember) -> Fault {
+pub(crate) fn outage(member: &LocalMember) -> Fault {
     let statuses = member.statuses();
     let states: Vec<String> = statuses
         .iter()

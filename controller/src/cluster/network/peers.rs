@@ -32,11 +32,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 /// How often each peer is asked for its report.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A member that has not answered for this long counts as unreachable.
-pub(super) const SILENCE_MAX: Duration = Duration::from_millis(1500);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_millis(1500);
 /// A call or transfer that makes no progress for this long fails, although the member still answers polls.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Bulk data, stream frames and large batches of entries have their own connections, so that they delay neither heartbeats nor each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +50,7 @@ enum Lane {
 /// A lane, and the address at which the member was when the connection was made.
 type Route = (Lane, String);
 
-pub(super) struct Peers {
+pub(crate) struct Peers {
     /// This member's node ID and peer key.
     pub id: u64,
     pub key: TlsIdentity,
@@ -66,7 +66,7 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    pub(super) fn new(id: u64, key: TlsIdentity, directory: Directory) -> Arc<Self> {
+    pub(crate) fn new(id: u64, key: TlsIdentity, directory: Directory) -> Arc<Self> {
         Arc::new(Self {
             id,
             key,
@@ -79,16 +79,16 @@ impl Peers {
         })
     }
 
-    pub(super) fn fingerprint(&self) -> &Name {
+    pub(crate) fn fingerprint(&self) -> &Name {
         &self.key.identity().name
     }
 
-    pub(super) fn directory(&self) -> Directory {
+    pub(crate) fn directory(&self) -> Directory {
         self.directory.read().clone()
     }
 
     /// Adopts a directory if it is newer.
-    pub(super) fn learn(&self, directory: &Directory) {
+    pub(crate) fn learn(&self, directory: &Directory) {
         let mut known = self.directory.write();
         if directory.supersedes(&known, self.fingerprint()) {
             known.clone_from(directory);
@@ -100,21 +100,21 @@ impl Peers {
     }
 
     /// Uses another address for a member until a newer directory arrives.
-    pub(super) fn redirect(&self, id: u64, address: &str) {
+    pub(crate) fn redirect(&self, id: u64, address: &str) {
         if let Some(peer) = self.directory.write().peers.iter_mut().find(|peer| peer.id == id) {
             address.clone_into(&mut peer.address);
         }
     }
 
-    pub(super) fn is_clustered(&self) -> bool {
+    pub(crate) fn is_clustered(&self) -> bool {
         !self.directory.read().peers.is_empty()
     }
 
-    pub(super) fn is_retired(&self, key: &Name) -> bool {
+    pub(crate) fn is_retired(&self, key: &Name) -> bool {
         self.directory.read().retired.contains(key)
     }
 
-    pub(super) fn others(&self) -> Vec<Peer> {
+    pub(crate) fn others(&self) -> Vec<Peer> {
         let directory = self.directory.read();
         directory
             .peers
@@ -124,7 +124,7 @@ impl Peers {
             .collect()
     }
 
-    pub(super) fn get(&self, id: u64) -> Result<Peer> {
+    pub(crate) fn get(&self, id: u64) -> Result<Peer> {
         let found = self
             .directory
             .read()
@@ -136,19 +136,19 @@ impl Peers {
     }
 
     /// The reports of the members that are reachable now.
-    pub(super) fn reachable(&self) -> BTreeMap<u64, Arc<Report>> {
+    pub(crate) fn reachable(&self) -> BTreeMap<u64, Arc<Report>> {
         let reports = self.reports.lock();
         let fresh = reports.iter().filter(|(_, (at, _))| at.elapsed() < SILENCE_MAX);
         fresh.map(|(id, (_, report))| (*id, Arc::clone(report))).collect()
     }
 
     /// A member's last report, however old.
-    pub(super) fn last_report(&self, id: u64) -> Option<Arc<Report>> {
+    pub(crate) fn last_report(&self, id: u64) -> Option<Arc<Report>> {
         self.reports.lock().get(&id).map(|(_, report)| Arc::clone(report))
     }
 
     /// Milliseconds by which each member's clock is ahead of this one's.
-    pub(super) fn clock_offsets(&self) -> BTreeMap<u64, i64> {
+    pub(crate) fn clock_offsets(&self) -> BTreeMap<u64, i64> {
         let (own, clocks) = (clock_base(), self.clocks.lock());
         clocks
             .iter()
@@ -157,7 +157,7 @@ impl Peers {
     }
 
     /// The other member that leads, if any.
-    pub(super) fn leader(&self) -> Option<(u64, Arc<Report>)> {
+    pub(crate) fn leader(&self) -> Option<(u64, Arc<Report>)> {
         self.reachable()
             .into_iter()
             .filter(|(_, report)| report.leads)
@@ -165,7 +165,7 @@ impl Peers {
     }
 
     /// Asks a member for its report.
-    pub(super) async fn poll(&self, peer: &Peer) -> Result<()> {
+    pub(crate) async fn poll(&self, peer: &Peer) -> Result<()> {
         let asked_at = SystemClock.boot();
         let report: Report = self
             .call_within(peer, &Request::Report, SILENCE_MAX)
@@ -188,7 +188,7 @@ impl Peers {
     }
 
     /// Runs `work`, and gives up as soon as the member is unreachable.
-    pub(super) async fn while_reachable<T>(
+    pub(crate) async fn while_reachable<T>(
         &self,
         id: u64,
         work: impl Future<Output = Result<T>>,
@@ -205,11 +205,11 @@ impl Peers {
         }
     }
 
-    pub(super) async fn call<T: DeserializeOwned>(&self, peer: &Peer, request: &Request) -> Result<T> {
+    pub(crate) async fn call<T: DeserializeOwned>(&self, peer: &Peer, request: &Request) -> Result<T> {
         self.call_within(peer, request, STALL_TIMEOUT).await
     }
 
-    pub(super) async fn call_within<T: DeserializeOwned>(
+    pub(crate) async fn call_within<T: DeserializeOwned>(
         &self,
         peer: &Peer,
         request: &Request,
@@ -223,7 +223,7 @@ impl Peers {
     }
 
     /// Like [`Self::call`], on the connection for stream frames.
-    pub(super) async fn call_for_stream<T: DeserializeOwned>(
+    pub(crate) async fn call_for_stream<T: DeserializeOwned>(
         &self,
         peer: &Peer,
         request: &Request,
@@ -250,7 +250,7 @@ impl Peers {
     }
 
     /// Sends a header and its bytes. A read error ends the stream early, which the receiver refuses.
-    pub(super) async fn push<T: DeserializeOwned>(
+    pub(crate) async fn push<T: DeserializeOwned>(
         &self,
         peer: &Peer,
         header: &PushHeader,
@@ -287,7 +287,7 @@ impl Peers {
     }
 
     /// A member's copy of an object or a stream tail, unverified; empty if it has none.
-    pub(super) async fn pull(&self, peer: &Peer, name: &str) -> Result<Bytes> {
+    pub(crate) async fn pull(&self, peer: &Peer, name: &str) -> Result<Bytes> {
         let mut client = self.client(peer, Lane::Bulk)?;
         let mut frames = within(STALL_TIMEOUT, client.pull(encode(&name)?))
             .await?
@@ -341,7 +341,7 @@ impl Authorizer for Peers {
 }
 
 /// The wall clock less the time since this machine booted, in milliseconds. It changes only when the clock is set.
-pub(super) fn clock_base() -> i64 {
+pub(crate) fn clock_base() -> i64 {
     base_of(SystemClock.wall(), SystemClock.boot())
 }
 
@@ -351,7 +351,7 @@ fn base_of(wall: UnixMillis, boot: Duration) -> i64 {
 }
 
 /// Awaits a gRPC call or frame with a timeout.
-pub(super) async fn within<T>(
+pub(crate) async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, tonic::Status>>,
 ) -> Result<T> {

@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_bytes::ByteBuf;
 
 /// Largest frame: a batch of entries whose last one holds the largest client request.
-pub(super) const FRAME_MAX: usize = 3 * limits::MESSAGE_MAX;
+pub(crate) const FRAME_MAX: usize = 3 * limits::MESSAGE_MAX;
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Request {
+pub(crate) enum Request {
     /// Answered with a [`Report`].
     Report,
     Append(AppendEntriesRequest<TypeConfig>),
@@ -41,7 +41,7 @@ pub(super) enum Request {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum TailRequest {
+pub(crate) enum TailRequest {
     /// Answered with the [`TailCopy`] of each intact tail.
     List,
     /// Answered with whether the member has this version or a later one.
@@ -59,7 +59,7 @@ pub(super) enum TailRequest {
 
 /// One member's copy of a stream tail.
 #[derive(Serialize, Deserialize)]
-pub(super) struct TailCopy {
+pub(crate) struct TailCopy {
     pub name: String,
     pub claim: Option<UnixMillis>,
     pub version: Version,
@@ -67,7 +67,7 @@ pub(super) struct TailCopy {
 }
 
 impl TailCopy {
-    pub(super) fn of(id: &TailId, state: &TailState) -> Self {
+    pub(crate) fn of(id: &TailId, state: &TailState) -> Self {
         Self {
             name: id.file_name(),
             claim: state.claim,
@@ -79,7 +79,7 @@ impl TailCopy {
 
 /// The first frame of a push.
 #[derive(Serialize, Deserialize)]
-pub(super) enum PushHeader {
+pub(crate) enum PushHeader {
     Pack { id: PackId, len: u64 },
     Snapshot { vote: Vote },
     StreamTail { tenure: u64, copy: TailCopy },
@@ -87,7 +87,7 @@ pub(super) enum PushHeader {
 
 /// A signed issuing CA, and the rest of an identity directory for a member that has none yet.
 #[derive(Serialize, Deserialize)]
-pub(super) struct CaGrant {
+pub(crate) struct CaGrant {
     pub certificate: ByteBuf,
     pub root: ByteBuf,
     pub seed: String,
@@ -96,7 +96,7 @@ pub(super) struct CaGrant {
 /// A member's state. Fields default, so that versions can add to it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Report {
+pub(crate) struct Report {
     pub version: String,
     /// The highest cluster level that its program implements.
     pub level: u8,
@@ -153,7 +153,7 @@ pub(super) struct Report {
 /// How a member's store compares with its catalog.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct CopyState {
+pub(crate) struct CopyState {
     /// The store was compared with a current catalog since the process started.
     pub is_verified: bool,
     /// Objects that the current or failed scan found missing, and the bytes left to copy.
@@ -174,12 +174,12 @@ pub(crate) struct ScanOutcome {
     pub lost: u64,
 }
 
-pub(super) fn encode<T: Serialize>(record: &T) -> Result<PeerFrame> {
+pub(crate) fn encode<T: Serialize>(record: &T) -> Result<PeerFrame> {
     Ok(PeerFrame {
         payload: kv::encode(record)?.into(),
     })
 }
 
-pub(super) fn decode<T: DeserializeOwned>(frame: &PeerFrame) -> Result<T> {
+pub(crate) fn decode<T: DeserializeOwned>(frame: &PeerFrame) -> Result<T> {
     kv::decode(&frame.payload)
 }

@@ -32,7 +32,7 @@ const SMALL_APPEND_MAX: usize = 4 * 1024;
 type RpcError = RPCError<u64, BasicNode, RaftError<u64>>;
 
 #[derive(Clone)]
-pub(super) struct Transport {
+pub(crate) struct Transport {
     peers: Arc<Peers>,
     /// The last entry that each follower acknowledged, and under which vote.
     acknowledged: Arc<Mutex<BTreeMap<u64, Acknowledged>>>,
@@ -56,7 +56,7 @@ struct Batch {
 }
 
 impl Transport {
-    pub(super) fn new(peers: Arc<Peers>) -> Self {
+    pub(crate) fn new(peers: Arc<Peers>) -> Self {
         Self {
             peers,
             acknowledged: Arc::default(),

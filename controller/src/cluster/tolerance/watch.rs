@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl LocalMember {
-    pub(super) fn model(&self, fleet: &dyn Fleet) -> Model {
+    pub(crate) fn model(&self, fleet: &dyn Fleet) -> Model {
         let (members, own) = (self.statuses(), Arc::new(self.report()));
         let (mut agents, mut unknown_agents) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         if members.len() > 1 {

@@ -88,7 +88,7 @@ pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
 }
 
 /// Removes the directories of drills that an earlier process of the agent took part in. Blocks.
-pub(super) fn clear(root: &Path) {
+pub(crate) fn clear(root: &Path) {
     let names = fs::read_dir(root).into_iter().flatten().flatten();
     let plans: Vec<Name> = names
         .filter_map(|entry| entry.file_name().to_str()?.strip_prefix(PREFIX)?.parse().ok())

@@ -23,7 +23,7 @@ const LIBPQ_CONNECTORS: [&str; 2] = ["dblink", "postgres_fdw"];
 ///
 /// # Errors
 /// `NotAllowed` if such a server shares the host's network.
-pub(super) async fn examine(
+pub(crate) async fn examine(
     server: &Server<'_>,
     roles: &[String],
     network: Network,

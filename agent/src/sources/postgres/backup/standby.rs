@@ -41,7 +41,7 @@ pub(super) async fn check(session: &Session) -> Result<()> {
 }
 
 /// The segment that a standby replays, if no other server sends it WAL: it may live on an archive, or have lost its primary.
-pub(super) async fn alone_at(session: &Session) -> Result<Option<Segment>> {
+pub(crate) async fn alone_at(session: &Session) -> Result<Option<Segment>> {
     let row = session.row(ACTION, POSITION, &[]).await?;
     let (Some(lsn), false) = (column::<Option<&str>>(&row, 1)?, column(&row, 0)?) else {
         return Ok(None);

@@ -15,7 +15,7 @@ pub struct Lack {
 }
 
 /// In words, for people.
-pub(super) fn told(lacks: &[Lack]) -> String {
+pub(crate) fn told(lacks: &[Lack]) -> String {
     let each = lacks.iter().map(|lack| {
         let dirs: Vec<String> = lack
             .dirs

@@ -20,7 +20,7 @@ use std::{
 
 /// The last one to let go of it completes it, or removes it unless every byte was written. A large one that
 /// was interrupted in place stays as far as it came, and so does one that is written over.
-pub(super) struct BigFile {
+pub(crate) struct BigFile {
     pub(super) file: OwnedFd,
     pub(super) dir: Arc<Dir>,
     pub(super) name: Vec<u8>,
@@ -79,7 +79,7 @@ impl BigFile {
         self.temporary.is_some()
     }
 
-    pub(super) fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.failed.load(Relaxed)
     }
 
@@ -124,14 +124,14 @@ impl BigFile {
     }
 
     /// Leaves a hole: the file was made as long as it will be, and nothing was written there.
-    pub(super) fn skip(&self, len: u64) {
+    pub(crate) fn skip(&self, len: u64) {
         self.written.fetch_add(len, AcqRel);
         self.dir.target.counts.bytes.fetch_add(len, Relaxed);
         self.dir.target.progress.add_bytes(len);
     }
 
     /// Notes why it cannot be completed, once; gives the error back when the restore cannot go on.
-    pub(super) fn fail(&self, error: RestoreError) -> Result<()> {
+    pub(crate) fn fail(&self, error: RestoreError) -> Result<()> {
         if self.is_beside() && error.kind() == ErrorKind::NoSpace {
             // No hidden file keeps the disk full.
             self.failed.store(true, Relaxed);

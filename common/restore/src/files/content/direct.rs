@@ -134,7 +134,7 @@ fn write_all(file: BorrowedFd<'_>, mut offset: u64, mut bytes: &[u8]) -> rustix:
 
 /// Gathers one worker's consecutive content into large aligned pieces.
 #[derive(Default)]
-pub(super) struct Staging {
+pub(crate) struct Staging {
     /// Longer than a piece, so that an aligned one fits in wherever it lies.
     buffer: Vec<u8>,
     len: usize,
@@ -143,7 +143,7 @@ pub(super) struct Staging {
 
 impl Staging {
     /// Writes content at its place, now or with what follows it. Regions do not overlap.
-    pub(super) fn write(&mut self, file: &BigFile, offset: u64, mut bytes: &[u8]) -> Result<()> {
+    pub(crate) fn write(&mut self, file: &BigFile, offset: u64, mut bytes: &[u8]) -> Result<()> {
         if !file.is_direct() {
             self.flush(file)?;
             return file.write(offset, bytes);
@@ -169,7 +169,7 @@ impl Staging {
     }
 
     /// Writes what was gathered.
-    pub(super) fn flush(&mut self, file: &BigFile) -> Result<()> {
+    pub(crate) fn flush(&mut self, file: &BigFile) -> Result<()> {
         let len = std::mem::take(&mut self.len);
         if len == 0 {
             return Ok(());
@@ -180,7 +180,7 @@ impl Staging {
     }
 
     /// Forgets what was gathered.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.len = 0;
     }
 

@@ -21,20 +21,20 @@ use std::{
 const ZERO_PIECE: usize = 1024 * 1024;
 
 /// A regular file that was there before.
-pub(super) struct Existing {
+pub(crate) struct Existing {
     pub(super) file: OwnedFd,
     stat: Stat,
 }
 
 impl Existing {
     /// Opens it for reading; `None` for whatever is no regular file or cannot be read.
-    pub(super) fn open(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Self> {
+    pub(crate) fn open(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Self> {
         Self::open_for(dir, name, OFlags::RDONLY)
     }
 
     /// Opens it for being rewritten: only if nothing else shares it, and if nobody can read or write it
     /// who may not do that with the restored file.
-    pub(super) fn open_to_rewrite(dir: &Dir, name: &[u8], attributes: &Attributes) -> Option<Self> {
+    pub(crate) fn open_to_rewrite(dir: &Dir, name: &[u8], attributes: &Attributes) -> Option<Self> {
         let found = Self::open_for(dir.fd(), name, OFlags::RDWR)?;
         found.is_ours(attributes, &dir.target).then_some(found)
     }
@@ -52,12 +52,12 @@ impl Existing {
     }
 
     /// As it was when it was opened.
-    pub(super) fn stat(&self) -> &Stat {
+    pub(crate) fn stat(&self) -> &Stat {
         &self.stat
     }
 
     /// Has the file system set room aside for these ranges, so that writing them does not end half way. The content stays as it is.
-    pub(super) fn reserve(&self, ranges: &[(u64, u64)]) -> rustix::io::Result<()> {
+    pub(crate) fn reserve(&self, ranges: &[(u64, u64)]) -> rustix::io::Result<()> {
         let file = self.file.as_fd();
         let stored = |(start, end): (u64, u64)| -> u64 {
             let data = std::iter::successors(next_data(file, start, end), |(_, stop)| {
@@ -86,7 +86,7 @@ impl Existing {
     }
 
     /// Bytes when it was opened.
-    pub(super) fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         u64::try_from(self.stat.st_size).unwrap_or(0)
     }
 
@@ -113,7 +113,7 @@ impl Existing {
     }
 
     /// Counts it as the restored file, whose content it has, if it may stay.
-    pub(super) fn adopt(&self, dir: &Arc<Dir>, entry: &Entry) -> bool {
+    pub(crate) fn adopt(&self, dir: &Arc<Dir>, entry: &Entry) -> bool {
         let (attributes, target) = (entry.into(), &dir.target);
         let stays = self.settle(&attributes, target);
         if stays {
@@ -131,7 +131,7 @@ impl Existing {
 
     /// Whether it holds the content of that segment at that place; `raw` then holds it too, unless it is
     /// a hole. What cannot be read differs.
-    pub(super) fn holds(&self, offset: u64, segment: &Segment, keys: &VaultKeys, raw: &mut Vec<u8>) -> bool {
+    pub(crate) fn holds(&self, offset: u64, segment: &Segment, keys: &VaultKeys, raw: &mut Vec<u8>) -> bool {
         match segment.hash() {
             // A whole chunk's id is the hash of its content, and a segment of parts has the same recorded.
             Some(id) => self.read(offset, segment.len(), raw) && keys.is_content(&id, raw),

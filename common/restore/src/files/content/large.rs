@@ -29,7 +29,7 @@ struct Replaced {
 }
 
 #[derive(Default)]
-pub(super) struct LargeFiles {
+pub(crate) struct LargeFiles {
     same: BTreeMap<Version, EntryKind>,
     replaced: Vec<Replaced>,
     overwritten: BTreeSet<Version>,
@@ -37,14 +37,14 @@ pub(super) struct LargeFiles {
 
 impl LargeFiles {
     /// A file was read, and has the entry's content.
-    pub(super) fn same(&mut self, there: &Stat, entry: &Entry) {
+    pub(crate) fn same(&mut self, there: &Stat, entry: &Entry) {
         if entry.size() > REWRITE_MIN && self.same.len() < FILES_MAX {
             self.same.insert(version(there), entry.kind.clone());
         }
     }
 
     /// Something gives way to an entry, on a device where both together take so many bytes more than the result.
-    pub(super) fn replaced(
+    pub(crate) fn replaced(
         &mut self,
         there: &Stat,
         entry: &Entry,
@@ -66,7 +66,7 @@ impl LargeFiles {
     }
 
     /// Chooses those that are written over: `all`, or those without room for a copy, as long as the result surely fits.
-    pub(super) fn choose(&mut self, rooms: &BTreeMap<u64, Room>, all: bool) -> Paths {
+    pub(crate) fn choose(&mut self, rooms: &BTreeMap<u64, Room>, all: bool) -> Paths {
         let mut chosen = Paths::default();
         for file in std::mem::take(&mut self.replaced) {
             if all
@@ -81,11 +81,11 @@ impl LargeFiles {
         chosen
     }
 
-    pub(super) fn is_same(&self, there: &Stat, entry: &Entry) -> bool {
+    pub(crate) fn is_same(&self, there: &Stat, entry: &Entry) -> bool {
         self.same.get(&version(there)) == Some(&entry.kind)
     }
 
-    pub(super) fn is_overwritten(&self, there: &Stat) -> bool {
+    pub(crate) fn is_overwritten(&self, there: &Stat) -> bool {
         self.overwritten.contains(&version(there))
     }
 }

@@ -39,7 +39,7 @@ pub(super) struct Earlier {
 
 impl BigFile {
     /// A file that is written under its own name, over what is there if that is safe from others.
-    pub(super) fn over(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
+    pub(crate) fn over(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
         if let Some(existing) = Existing::open_to_rewrite(dir, &entry.name, &entry.into()) {
             return Self::rewrite(dir, entry, existing, None, None);
         }
@@ -52,7 +52,7 @@ impl BigFile {
     }
 
     /// A file that gets its name once it is whole.
-    pub(super) fn beside(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
+    pub(crate) fn beside(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
         let other = dir
             .target
             .rewrite
@@ -110,7 +110,7 @@ impl BigFile {
     }
 
     /// Whether the content of that segment needed nothing but what was there. `raw` is a buffer.
-    pub(super) fn keep(
+    pub(crate) fn keep(
         &self,
         offset: u64,
         segment: &Segment,
@@ -139,13 +139,13 @@ impl BigFile {
     }
 
     /// Writes over what is there, zeros too.
-    pub(super) fn overwrite(&self, offset: u64, bytes: &[u8]) -> Result<()> {
+    pub(crate) fn overwrite(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         self.begin()?;
         self.write(offset, bytes)
     }
 
     /// Makes a hole where something else is.
-    pub(super) fn clear(&self, offset: u64, len: u64) -> Result<()> {
+    pub(crate) fn clear(&self, offset: u64, len: u64) -> Result<()> {
         self.begin()?;
         let failed = |errno| self.dir.failed("punch a hole in", &self.name, errno);
         let end = offset
@@ -206,7 +206,7 @@ impl BigFile {
     }
 
     /// After a piece of it was written.
-    pub(super) fn end_region(&self) -> Result<()> {
+    pub(crate) fn end_region(&self) -> Result<()> {
         if self.is_beside() || (self.is_rewritten() && !*self.begun.lock()) {
             return Ok(());
         }
@@ -215,7 +215,7 @@ impl BigFile {
     }
 
     /// Whether the file was there before and is written over.
-    pub(super) fn is_rewritten(&self) -> bool {
+    pub(crate) fn is_rewritten(&self) -> bool {
         self.earlier.itself.is_some()
     }
 }

@@ -8,7 +8,7 @@ const ZEROS: [u8; BLOCK] = [0; BLOCK];
 
 /// The ranges of `bytes`, which belong at `offset`, that are left without the blocks of zeros. Blocks are
 /// aligned within the file.
-pub(super) fn data_ranges(offset: u64, bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
+pub(crate) fn data_ranges(offset: u64, bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
     let lead = (offset % BLOCK as u64) as usize;
     let mut at = 0;
     iter::from_fn(move || {

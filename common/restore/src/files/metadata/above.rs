@@ -17,14 +17,14 @@ use holdfast_repo::{DirAbove, RootTree};
 use std::{os::fd::AsFd as _, sync::Arc};
 
 /// What the snapshot knows of them, and those that were made.
-pub(super) struct Above<'s> {
+pub(crate) struct Above<'s> {
     /// Names of each tree's path, and the last directories above it.
     trees: Vec<(Vec<Vec<u8>>, &'s [DirAbove])>,
     made: Vec<(Vec<Vec<u8>>, Attributes)>,
 }
 
 impl<'s> Above<'s> {
-    pub(super) fn new(trees: &'s [RootTree], layout: &Layout) -> Self {
+    pub(crate) fn new(trees: &'s [RootTree], layout: &Layout) -> Self {
         let known = trees.iter().filter_map(|tree| {
             let more = tree.entry.attributes.as_ref()?.of_tree.as_ref()?;
             (!more.above.is_empty()).then(|| (names(&tree.path), &more.above[..]))
@@ -51,7 +51,7 @@ impl<'s> Above<'s> {
     }
 
     /// Goes the way from `dir` to a tree, and makes what is missing of it; none where something is in the way.
-    pub(super) fn go(&mut self, mut dir: Arc<Dir>, way: &[Vec<u8>]) -> Result<Option<Arc<Dir>>> {
+    pub(crate) fn go(&mut self, mut dir: Arc<Dir>, way: &[Vec<u8>]) -> Result<Option<Arc<Dir>>> {
         for (at, name) in way.iter().enumerate() {
             if let Some(conflict) = lookup::in_the_way(dir.fd(), name) {
                 dir.refuse(name, &conflict);
@@ -70,7 +70,7 @@ impl<'s> Above<'s> {
     }
 
     /// Sets what was made as it was, when nothing is put into it any more: deepest first, since a mode may bar the way.
-    pub(super) fn finish(&mut self, target: &Target) {
+    pub(crate) fn finish(&mut self, target: &Target) {
         for (way, attributes) in self.made.drain(..).rev() {
             let open = || -> std::io::Result<_> {
                 let mut dir = target.root().try_clone_to_owned()?;

@@ -25,7 +25,7 @@ const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
 const XATTR_LIST_MAX: usize = 64 * 1024;
 
 /// Setting attributes ends with this where the mode cannot be set and the one that stays lets more people read.
-pub(super) const EXPOSED: Errno = Errno::KEYREJECTED;
+pub(crate) const EXPOSED: Errno = Errno::KEYREJECTED;
 
 /// Flags that are set; whatever else a snapshot names is how its file system stored the file.
 const FLAGS_SET: [IFlags; 8] = [
@@ -41,16 +41,16 @@ const FLAGS_SET: [IFlags; 8] = [
 
 /// What is set on an entry once its content is there.
 #[derive(Debug, Clone)]
-pub(super) struct Attributes {
+pub(crate) struct Attributes {
     mode: u32,
     uid: u32,
     gid: u32,
     mtime: Timestamp,
     more: Option<Box<holdfast_repo::Attributes>>,
     /// Of files and directories; nothing else has any, and must not be opened to set them.
-    pub(super) flags: u32,
+    pub(crate) flags: u32,
     /// Set for the first of several names of one file.
-    pub(super) link: Option<LinkKey>,
+    pub(crate) link: Option<LinkKey>,
 }
 
 impl From<&Entry> for Attributes {
@@ -187,7 +187,7 @@ impl Left {
 }
 
 impl Attributes {
-    pub(super) fn flags_of(entry: &Entry) -> u32 {
+    pub(crate) fn flags_of(entry: &Entry) -> u32 {
         match (&entry.kind, &entry.attributes) {
             (EntryKind::File { .. } | EntryKind::Dir { .. }, Some(more)) => more.flags,
             _ => 0,
@@ -195,14 +195,14 @@ impl Attributes {
     }
 
     /// Last of all: an immutable file takes neither a name nor anything else.
-    pub(super) fn set_flags(&self, file: BorrowedFd<'_>, target: &Target) {
+    pub(crate) fn set_flags(&self, file: BorrowedFd<'_>, target: &Target) {
         if !set_flags(file, self.flags) {
             target.counts.attributes_left.fetch_add(1, Relaxed);
         }
     }
 
     /// Before there is content: what a file system takes only then.
-    pub(super) fn prepare(&self, file: BorrowedFd<'_>) {
+    pub(crate) fn prepare(&self, file: BorrowedFd<'_>) {
         let no_cow = IFlags::from_bits_retain(self.flags).intersection(IFlags::NOCOW);
         if !no_cow.is_empty()
             && let Ok(flags) = rustix::fs::ioctl_getflags(file)
@@ -214,7 +214,7 @@ impl Attributes {
 
     /// Owner and mode of a new directory that may be all that others get to see should the restore end here; it stays
     /// writable, and gives nothing on that stands in an access control list.
-    pub(super) fn set_meanwhile(&self, dir: BorrowedFd<'_>, target: &Target) {
+    pub(crate) fn set_meanwhile(&self, dir: BorrowedFd<'_>, target: &Target) {
         let (owner, mode) = self.as_settable(target);
         let has_list = self
             .more
@@ -230,7 +230,7 @@ impl Attributes {
 
     /// Sets all but the flags on an open file or directory. Says what could not be set and is worth a word, although
     /// the entry is usable without it.
-    pub(super) fn set(&self, file: BorrowedFd<'_>, target: &Target) -> rustix::io::Result<Option<String>> {
+    pub(crate) fn set(&self, file: BorrowedFd<'_>, target: &Target) -> rustix::io::Result<Option<String>> {
         let owned = self.give(target, |uid, gid| rustix::fs::fchown(file, uid, gid))?;
         let mut left = Left::default();
         self.set_mode(Handle::Open(file), owned, target, &mut left)?;
@@ -239,7 +239,7 @@ impl Attributes {
     }
 
     /// Sets them on a name that cannot be opened: a link, a fifo, a device.
-    pub(super) fn set_at(
+    pub(crate) fn set_at(
         &self,
         dir: BorrowedFd<'_>,
         name: &[u8],
@@ -367,7 +367,7 @@ impl Attributes {
     }
 
     /// Whether a file already has them, as far as this user could set them.
-    pub(super) fn are_set(&self, file: BorrowedFd<'_>, stat: &Stat, target: &Target) -> bool {
+    pub(crate) fn are_set(&self, file: BorrowedFd<'_>, stat: &Stat, target: &Target) -> bool {
         let has = |(name, value): (&[u8], &[u8])| {
             let wanted = if name.starts_with(ACL_PREFIX) {
                 target.owners.list(value)
@@ -394,7 +394,7 @@ impl Attributes {
 
     /// Whether nobody can read or write a file who may not do so once they are set. One that an earlier
     /// restore left unfinished is private.
-    pub(super) fn are_as_wide_as(&self, stat: &Stat, target: &Target) -> bool {
+    pub(crate) fn are_as_wide_as(&self, stat: &Stat, target: &Target) -> bool {
         let (owned, mode) = self.as_settable(target);
         let others = stat.st_mode & 0o077;
         let is_private = others == 0 && stat.st_uid == target.uid;

@@ -27,7 +27,7 @@ use std::{
 const DEFERRED_MAX: usize = 100_000;
 
 /// Something under another name than its own.
-pub(super) enum Waiting {
+pub(crate) enum Waiting {
     /// Of the snapshot, whole, with these flags to come: it takes its name when the directory that has it is deleted.
     Replacement(u32),
     /// What had the name of a directory of the snapshot: removed when everything is restored.
@@ -46,12 +46,12 @@ struct Item {
 
 /// By the way from the target to the name that they are about.
 #[derive(Default)]
-pub(super) struct Deferred(Mutex<BTreeMap<Vec<u8>, Item>>);
+pub(crate) struct Deferred(Mutex<BTreeMap<Vec<u8>, Item>>);
 
 impl Deferred {
     /// False when there are too many.
     #[must_use]
-    pub(super) fn add(&self, dir: &Dir, name: &[u8], now: &[u8], what: Waiting) -> bool {
+    pub(crate) fn add(&self, dir: &Dir, name: &[u8], now: &[u8], what: Waiting) -> bool {
         let mut items = self.0.lock();
         let has_room = items.len() < DEFERRED_MAX;
         if has_room {
@@ -68,7 +68,7 @@ impl Deferred {
     }
 
     /// A name in a directory has become free; `way` leads to it from the target.
-    pub(super) fn vacated(&self, dir: BorrowedFd<'_>, way: &[u8], name: &[u8]) {
+    pub(crate) fn vacated(&self, dir: BorrowedFd<'_>, way: &[u8], name: &[u8]) {
         let mut items = self.0.lock();
         if let Some(Item {
             what: Waiting::Replacement(flags),
@@ -87,7 +87,7 @@ impl Deferred {
     }
 
     /// Removes what made way, if the restore `is_whole`; otherwise says where it is.
-    pub(super) fn drop_displaced(&self, target: &Target, is_whole: bool) {
+    pub(crate) fn drop_displaced(&self, target: &Target, is_whole: bool) {
         self.0.lock().retain(|way, item| {
             match item.what {
                 Waiting::Replacement(_) => return true,
@@ -107,7 +107,7 @@ impl Deferred {
     }
 
     /// Gives up what never got its name.
-    pub(super) fn finish(&self, target: &Target) {
+    pub(crate) fn finish(&self, target: &Target) {
         for (way, item) in std::mem::take(&mut *self.0.lock()) {
             remove(target, &way, &item.now);
             target.add_problem(

@@ -34,13 +34,13 @@ const LOOK_UP: Duration = Duration::from_millis(50);
 
 /// Tells one file of a snapshot from others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct LinkKey {
+pub(crate) struct LinkKey {
     device: u64,
     inode: u64,
 }
 
 impl LinkKey {
-    pub(super) fn of(entry: &Entry) -> Option<Self> {
+    pub(crate) fn of(entry: &Entry) -> Option<Self> {
         let link = entry.attributes.as_ref()?.hard_link?;
         Some(Self {
             device: link.device,
@@ -71,7 +71,7 @@ impl Likeness {
 
 /// Files of several names in one restore.
 #[derive(Default)]
-pub(super) struct HardLinks {
+pub(crate) struct HardLinks {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -114,7 +114,7 @@ struct Made {
 impl HardLinks {
     /// Takes a name that is a further one of a file; gives back what is to be made.
     /// Call [`Self::make_room`] before.
-    pub(super) fn admit(&self, dir: &Arc<Dir>, entry: Entry) -> Option<Entry> {
+    pub(crate) fn admit(&self, dir: &Arc<Dir>, entry: Entry) -> Option<Entry> {
         let Some(key) = LinkKey::of(&entry) else {
             return Some(entry);
         };
@@ -162,17 +162,17 @@ impl HardLinks {
     }
 
     /// Whether there is room for one more name to wait.
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.state.lock().waiting < WAITING_MAX
     }
 
     /// Waits until there is room for one more name to wait. What was begun must be on its way.
-    pub(super) fn make_room(&self, check: impl Fn() -> Result<()>) -> Result<()> {
+    pub(crate) fn make_room(&self, check: impl Fn() -> Result<()>) -> Result<()> {
         self.wait(check, |state| state.waiting < WAITING_MAX)
     }
 
     /// Waits until no name waits any more; gives back those that are to be made themselves.
-    pub(super) fn settle(&self, check: impl Fn() -> Result<()>) -> Result<Vec<(Arc<Dir>, Entry)>> {
+    pub(crate) fn settle(&self, check: impl Fn() -> Result<()>) -> Result<Vec<(Arc<Dir>, Entry)>> {
         self.wait(check, |state| state.pending == 0)?;
         Ok(std::mem::take(&mut self.state.lock().again))
     }
@@ -187,7 +187,7 @@ impl HardLinks {
     }
 
     /// The first name is there, whole: `stat` is of what was made.
-    pub(super) fn made(
+    pub(crate) fn made(
         &self,
         dir: &Arc<Dir>,
         name: &[u8],
@@ -244,7 +244,7 @@ impl HardLinks {
     }
 
     /// The first name could not be made: the next that comes is the first.
-    pub(super) fn failed(&self, key: LinkKey) {
+    pub(crate) fn failed(&self, key: LinkKey) {
         let mut state = self.state.lock();
         if let Some(Group {
             place: Place::Pending(waiting),
@@ -259,7 +259,7 @@ impl HardLinks {
     }
 
     /// Sets the flags that had to wait for names which never came. Forgets everything.
-    pub(super) fn finish(&self, target: &Target) {
+    pub(crate) fn finish(&self, target: &Target) {
         let state = std::mem::take(&mut *self.state.lock());
         for group in state.groups.into_values() {
             if let Place::Made(made) = group.place {

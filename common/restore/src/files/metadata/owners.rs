@@ -40,7 +40,7 @@ pub struct Renumbered {
 
 /// Those owners of a snapshot who are not simply the same here.
 #[derive(Debug, Default)]
-pub(super) struct OwnerMap {
+pub(crate) struct OwnerMap {
     users: Known,
     groups: Known,
 }
@@ -136,7 +136,7 @@ impl Known {
 
 impl OwnerMap {
     /// Finds out who the owners of a snapshot are where it is restored to: in `target`, if that is there.
-    pub(super) fn find(
+    pub(crate) fn find(
         opener: &mut BlobOpener,
         snapshot: &Snapshot,
         parts: &[Part<'_>],
@@ -162,12 +162,12 @@ impl OwnerMap {
     }
 
     /// Whom something belongs to here.
-    pub(super) fn here(&self, uid: u32, gid: u32) -> (u32, u32) {
+    pub(crate) fn here(&self, uid: u32, gid: u32) -> (u32, u32) {
         (self.users.here(uid), self.groups.here(gid))
     }
 
     /// Counts something that belongs to them.
-    pub(super) fn count(&self, uid: u32, gid: u32) {
+    pub(crate) fn count(&self, uid: u32, gid: u32) {
         self.users.count(uid);
         self.groups.count(gid);
     }
@@ -188,7 +188,7 @@ impl OwnerMap {
     }
 
     /// Owners that were met and are not known here as they were there, the most frequent first.
-    pub(super) fn in_doubt(&self) -> Vec<OwnerInDoubt> {
+    pub(crate) fn in_doubt(&self) -> Vec<OwnerInDoubt> {
         let all = self.users.in_doubt(false).chain(self.groups.in_doubt(true));
         let mut met: Vec<OwnerInDoubt> = all.filter(|owner| owner.entries > 0).collect();
         met.sort_by_key(|owner| (std::cmp::Reverse(owner.entries), owner.is_group, owner.id));

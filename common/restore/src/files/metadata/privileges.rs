@@ -7,7 +7,7 @@ use holdfast_core::ErrorKind;
 use holdfast_repo::{Attributes, Entry, EntryKind};
 
 /// The entry as it comes back where they are left out: without them, or not at all if it is nothing else.
-pub(super) fn admit(dir: &Dir, mut entry: Entry) -> Option<Entry> {
+pub(crate) fn admit(dir: &Dir, mut entry: Entry) -> Option<Entry> {
     if !dir.target.unprivileged {
         return Some(entry);
     }

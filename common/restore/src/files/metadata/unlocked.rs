@@ -5,11 +5,11 @@ use rustix::fs::{self, IFlags, Mode, Timespec, Timestamps, UTIME_OMIT};
 use std::os::fd::BorrowedFd;
 
 /// Flags under which nothing is renamed or removed.
-pub(super) const PROTECTING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
+pub(crate) const PROTECTING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 
 /// What was lifted, to be put back. What fails here shows as the failure of the change itself.
 #[derive(Default)]
-pub(super) struct Unlocked {
+pub(crate) struct Unlocked {
     mode: Option<Mode>,
     flags: Option<IFlags>,
 }
@@ -17,7 +17,7 @@ pub(super) struct Unlocked {
 impl Unlocked {
     /// Lets its owner write to it. Flags are lifted only where the snapshot has such flags for it too (`recorded`): others were set
     /// since, by somebody who wants it to stay as it is.
-    pub(super) fn dir(dir: BorrowedFd<'_>, recorded: u32) -> Self {
+    pub(crate) fn dir(dir: BorrowedFd<'_>, recorded: u32) -> Self {
         let flags = Self::flags(dir, recorded).flags;
         let user = rustix::process::geteuid();
         let own = (!user.is_root())
@@ -31,7 +31,7 @@ impl Unlocked {
     }
 
     /// Lifts the flags alone.
-    pub(super) fn flags(file: BorrowedFd<'_>, recorded: u32) -> Self {
+    pub(crate) fn flags(file: BorrowedFd<'_>, recorded: u32) -> Self {
         let now = (recorded & PROTECTING.bits() != 0)
             .then(|| fs::ioctl_getflags(file).ok())
             .flatten();
@@ -45,7 +45,7 @@ impl Unlocked {
     }
 
     /// Puts back what was lifted.
-    pub(super) fn lock(&self, file: BorrowedFd<'_>) {
+    pub(crate) fn lock(&self, file: BorrowedFd<'_>) {
         let mode = self.mode.map_or(Ok(()), |mode| fs::fchmod(file, mode));
         if let Err(errno) =
             mode.and_then(|()| self.flags.map_or(Ok(()), |flags| fs::ioctl_setflags(file, flags)))
@@ -56,7 +56,7 @@ impl Unlocked {
 }
 
 /// Changes what is in a directory that has its final attributes already, and leaves those as they are, its time too.
-pub(super) fn quietly<T>(dir: BorrowedFd<'_>, recorded: u32, change: impl FnOnce() -> T) -> T {
+pub(crate) fn quietly<T>(dir: BorrowedFd<'_>, recorded: u32, change: impl FnOnce() -> T) -> T {
     let before = fs::fstat(dir).map(|stat| lookup::times(&stat).0);
     let unlocked = Unlocked::dir(dir, recorded);
     let outcome = change();

@@ -24,7 +24,7 @@ use crate::{
     BlobOpener, Layout, OnRemoval, Owners, Renumbered, RestoreError, RestoreOptions, RestoreReport, Result,
     Snapshot,
     error::postgres::PostgresError,
-    files::{self, Destination},
+    files::Destination,
     target_dir,
 };
 use holdfast_core::UnixMillis;
@@ -533,7 +533,7 @@ impl Work<'_> {
 
     fn tree(&mut self, opener: &mut BlobOpener, to: &Destination, options: &RestoreOptions) -> Result<()> {
         self.check_cancelled()?;
-        let report = files::run(opener, self.snapshot, to, options)?;
+        let report = crate::files::run(opener, self.snapshot, to, options)?;
         self.report.add(report);
         Ok(())
     }

@@ -1,15 +1,15 @@
 //! What a restore of a cluster will do: which tree goes where, and whether it may. No I/O.
 
-mod confine;
-mod inspect;
-mod map;
-mod moved_parts;
-mod own_files;
-mod owner;
-mod owner_view;
-mod prerequisites;
+pub(super) mod confine;
+pub(super) mod inspect;
+pub(super) mod map;
+pub(super) mod moved_parts;
+pub(super) mod own_files;
+pub(super) mod owner;
+pub(super) mod owner_view;
+pub(super) mod prerequisites;
 mod shared_links;
-mod space;
+pub(super) mod space;
 
 use super::{Manifest, Request, Tablespace, manifest::LOCATION_MAX};
 use crate::error::postgres::PostgresError;

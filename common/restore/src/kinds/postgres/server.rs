@@ -4,10 +4,10 @@
 //! `pg_control`, and the history of the timeline that a promotion begins, which says where and why it began. So no
 //! connection is needed, and no name or password. Sources: the documentation of `pg_ctl`, and files of real servers.
 
-mod preload;
-mod process;
-mod run_as;
-mod scratch;
+pub(super) mod preload;
+pub(super) mod process;
+pub(super) mod run_as;
+pub(super) mod scratch;
 pub mod scratch_settings;
 mod start_log;
 

@@ -1,15 +1,15 @@
 //! Selects, checks and places the WAL that a restored cluster replays.
 
-mod directory;
+pub(super) mod directory;
 mod known;
-mod loss;
-mod old_wal;
-mod placement;
-mod recovery;
-mod replay_end;
-mod source;
-mod standby_gap;
+pub(super) mod loss;
+pub(super) mod old_wal;
+pub(super) mod placement;
+pub(super) mod recovery;
+pub(super) mod replay_end;
+pub(super) mod source;
+pub(super) mod standby_gap;
 mod streamed;
 mod target;
-mod timelines;
-mod wal_tablespaces;
+pub(super) mod timelines;
+pub(super) mod wal_tablespaces;

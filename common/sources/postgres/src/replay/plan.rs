@@ -5,7 +5,7 @@
 //! them is missing. Source: the documentation, "Timelines", and how servers choose them (`tests/real_server`).
 
 use crate::{
-    archive::gaps::{Archive, ArchivedSegments, Coverage, Need, Run, needed_segments},
+    archive::gaps::{Archive, Coverage, Need, Run, needed_segments},
     error::PgError,
     lsn::{Lsn, TimelineId},
     replay::{
@@ -15,7 +15,6 @@ use crate::{
     segment::Segment,
     wal::history::TimelineHistory,
 };
-use std::collections::BTreeMap;
 
 /// What a recovery begins with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,6 +148,8 @@ fn latest(backup: BackupRange, archive: Archive<'_>) -> Result<TimelineHistory, 
 
 #[cfg(test)]
 mod tests {
+use crate::archive::gaps::ArchivedSegments;
+use std::collections::BTreeMap;
     use super::*;
     use crate::segment::SegmentSize;
 

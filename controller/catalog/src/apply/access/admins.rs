@@ -12,7 +12,7 @@ use crate::{
 use holdfast_core::ErrorKind;
 
 /// Certificates of an admin that are older than this one count no more.
-pub(super) fn renew<R: Read>(cx: &mut Context<'_, '_, R>, admin: &Admin) -> Outcome<()> {
+pub(crate) fn renew<R: Read>(cx: &mut Context<'_, '_, R>, admin: &Admin) -> Outcome<()> {
     if let Some(known) = cx.txn.admin(&admin.name)?
         && known.incarnation > admin.incarnation
     {

@@ -23,7 +23,7 @@ const DETAILS_MAX: usize = 64 * 1024;
 
 /// Runs a command, and undoes it if it lacks a required approval. Running it first means that nobody is asked to approve
 /// a command that would be refused anyway.
-pub(super) fn guard<R: Read>(
+pub(crate) fn guard<R: Read>(
     cx: &mut Context<'_, '_, R>,
     run: impl FnOnce(&mut Context<'_, '_, R>) -> Outcome,
 ) -> Outcome {

@@ -22,7 +22,7 @@ struct Head {
 }
 
 /// Writes the record of this entry, if it is one that is audited.
-pub(super) fn record<R: Read>(
+pub(crate) fn record<R: Read>(
     txn: &mut Txn<'_, R>,
     now: UnixMillis,
     proposal: &Proposal,

@@ -35,7 +35,7 @@ pub(super) fn covers(shown: &Operation, wanted: &Operation) -> bool {
 /// The operation to approve, or `None` if the command needs no approval. Reads the state before the command.
 ///
 /// The match is exhaustive, so that each new command gets a decision.
-pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option<Operation>> {
+pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option<Operation>> {
     Ok(match command {
         Command::DeleteSnapshot { snapshot, .. } => match view.snapshot(*snapshot)? {
             Some(found) => {

@@ -14,7 +14,7 @@ const HOUR: u64 = 3600 * 1000;
 const REMOVED_PER_ENTRY: usize = 4096;
 
 /// Removes those that ended, if an hour has begun since the last entry.
-pub(super) fn remove_ended<R: Read>(txn: &mut Txn<'_, R>, before: UnixMillis, now: UnixMillis) -> Result<()> {
+pub(crate) fn remove_ended<R: Read>(txn: &mut Txn<'_, R>, before: UnixMillis, now: UnixMillis) -> Result<()> {
     if before / HOUR == now / HOUR {
         return Ok(());
     }

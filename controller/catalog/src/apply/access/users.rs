@@ -13,7 +13,7 @@ use holdfast_core::{ErrorKind, Name, UnixMillis};
 /// Most user records. They are read together.
 const USERS_MAX: usize = 1000;
 
-pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &AccessChange) -> Outcome {
+pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &AccessChange) -> Outcome {
     match change {
         AccessChange::CreateUser {
             spec,
@@ -56,7 +56,7 @@ pub(super) fn describe(change: &AccessChange) -> (&'static str, String) {
 }
 
 /// Refuses a command that was in flight when its user was revoked.
-pub(super) fn check_actor<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
+pub(crate) fn check_actor<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
     let actor = &cx.proposal.actor;
     if matches!(actor, Actor::User { .. })
         && cx
@@ -143,7 +143,7 @@ fn revoke<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
 }
 
 /// Revokes every user after a rollback of the catalog, which may have undone revocations.
-pub(super) fn revoke_all<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+pub(crate) fn revoke_all<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     for user in cx.txn.users()? {
         revoke(cx, &user.spec.name)?;
     }

@@ -13,7 +13,7 @@ use holdfast_core::{Name, SnapshotId};
 const ERROR_MAX: usize = 300;
 
 /// Records the outcome of a job that a run requested.
-pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome: &JobOutcome) -> Outcome<()> {
+pub(crate) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome: &JobOutcome) -> Outcome<()> {
     let Some(name) = Group::name_in(&job.requested_by) else {
         return Ok(());
     };
@@ -48,7 +48,7 @@ pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
 }
 
 /// Removes a forgotten snapshot's link to its run, and the run with its last snapshot.
-pub(super) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
+pub(crate) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
     let Some(run) = cx.txn.run_of_snapshot(id)? else {
         return Ok(());
     };

@@ -14,7 +14,7 @@ use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, JobId, SourceRef};
 
 /// The cluster that a source is known to be of.
-pub(super) fn of(source: &Source) -> Option<u64> {
+pub(crate) fn of(source: &Source) -> Option<u64> {
     // Before a journal's first page its cluster is only a try.
     let journal = source
         .journal
@@ -44,7 +44,7 @@ pub(super) fn check_free<R: Read>(cx: &Context<'_, '_, R>, system_id: u64, job: 
 
 /// Gives the cluster to a job that runs, and notes whose source it is. Refused for another cluster than before, unless nothing
 /// is kept of that one.
-pub(super) fn bind<R: Read>(
+pub(crate) fn bind<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &mut Source,
     system_id: u64,
@@ -58,7 +58,7 @@ pub(super) fn bind<R: Read>(
 }
 
 /// Refuses another cluster than the source's, unless nothing was kept of that one since the journal was last reset.
-pub(super) fn check_same<R: Read>(
+pub(crate) fn check_same<R: Read>(
     cx: &Context<'_, '_, R>,
     source: &Source,
     system_id: u64,
@@ -85,7 +85,7 @@ pub(super) fn check_same<R: Read>(
 }
 
 /// What helps when a server is of another cluster than its source.
-pub(super) fn remedy(source: &SourceRef) -> String {
+pub(crate) fn remedy(source: &SourceRef) -> String {
     format!(
         "a second cluster needs its own source; if it replaces the first, run `holdfastctl journal reset {source}`"
     )

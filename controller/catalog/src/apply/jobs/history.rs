@@ -13,7 +13,7 @@ use holdfast_core::{JobId, UnixMillis};
 const KEPT_MS: u64 = 90 * 24 * 3600 * 1000;
 
 /// Forgets the oldest, as many of each kind as one entry takes; a leader writes one an hour. Not by a date that may be wrong.
-pub(super) fn prune<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+pub(crate) fn prune<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     if cx.txn.clock_leap()?.is_some() {
         return Ok(());
     }

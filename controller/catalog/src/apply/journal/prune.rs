@@ -13,7 +13,7 @@ use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, StreamRange, VaultId};
 
 /// Takes files out of a source's journal.
-pub(super) fn files<R: Read>(
+pub(crate) fn files<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
     generation: Generation,
@@ -64,7 +64,7 @@ pub(super) fn files<R: Read>(
 }
 
 /// Forgets pages. Their names stay noted until their root objects are gone: what is only in the store would count as unknown.
-pub(super) fn pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[SnapshotId]) -> Outcome {
+pub(crate) fn pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[SnapshotId]) -> Outcome {
     gc::check(cx, fence, ids.len())?;
     let mut count = 0;
     for id in ids {
@@ -80,7 +80,7 @@ pub(super) fn pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[Sna
     Ok(Reply::Count(count))
 }
 
-pub(super) fn roots_removed<R: Read>(
+pub(crate) fn roots_removed<R: Read>(
     cx: &mut Context<'_, '_, R>,
     roots: &[(VaultId, SnapshotId)],
 ) -> Outcome {

@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, SourceRef};
 
-pub(super) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
+pub(crate) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
@@ -51,7 +51,7 @@ pub(super) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
 }
 
 /// Begins that generation, unless the source has reached it. The caller writes the source.
-pub(super) fn advance<R: Read>(
+pub(crate) fn advance<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &mut Source,
     generation: Generation,

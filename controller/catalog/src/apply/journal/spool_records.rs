@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::{ErrorKind, Name, SourceRef, limits};
 
 /// Whose spool.
-pub(super) struct Mark<'a> {
+pub(crate) struct Mark<'a> {
     pub agent: &'a Name,
     pub incarnation: u32,
     pub mark: [u8; 16],
@@ -24,7 +24,7 @@ impl Mark<'_> {
 }
 
 /// From now on nobody may be told that the journal is complete without asking that agent.
-pub(super) fn open<R: Read>(
+pub(crate) fn open<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
     system_id: u64,
@@ -48,7 +48,7 @@ pub(super) fn open<R: Read>(
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
     // An agent marks another cluster only with an empty spool; others may have WAL of the first one.
     let may_rebind = journal.tails.iter().all(|tail| mark.is_of(tail));
-    journal::bind(&mut journal, name, system_id, may_rebind)?;
+    super::bind(&mut journal, name, system_id, may_rebind)?;
     // Agents say it again whenever they connect.
     if journal
         .tails
@@ -83,7 +83,7 @@ pub(super) fn open<R: Read>(
 
 /// That very mark is taken back; a later one of the same agent stays, however late this comes. Who shows the mark has the spool's
 /// disk, also when its host was joined anew.
-pub(super) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, mark: Mark<'_>) -> Outcome {
+pub(crate) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, mark: Mark<'_>) -> Outcome {
     check_agent(cx, &mark)?;
     let Some(mut source) = cx.txn.source(name)? else {
         return Ok(Reply::Done);
@@ -101,7 +101,7 @@ pub(super) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, mark
 }
 
 /// Nobody waits for these spools any more. Should an agent have one after all, it says so when it connects.
-pub(super) fn give_up<R: Read>(
+pub(crate) fn give_up<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
     agent: &Name,

@@ -13,7 +13,7 @@ use holdfast_core::{ErrorKind, SessionId, StreamRange, is_range_entry, limits};
 
 /// Which files a journal holds, and so how its range entries are recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Contents {
+pub(crate) enum Contents {
     /// Level 1: every name is a WAL file.
     Wal,
     /// WAL files and range entries. Only the WAL files show how far archiving has come.
@@ -57,12 +57,12 @@ impl Contents {
 }
 
 /// Whether a source has a journal of streams alone.
-pub(super) fn has_stream_journal<R: Read>(cx: &Context<'_, '_, R>, source: &Source) -> Outcome<bool> {
+pub(crate) fn has_stream_journal<R: Read>(cx: &Context<'_, '_, R>, source: &Source) -> Outcome<bool> {
     Ok(source.has_stream_journal() && Contents::of(cx, source)? == Contents::Ranges)
 }
 
 /// Refuses new settings that do not fit the source's journal or snapshots.
-pub(super) fn check_change<R: Read>(
+pub(crate) fn check_change<R: Read>(
     cx: &Context<'_, '_, R>,
     source: &Source,
     spec: Option<&SourceSpec>,
@@ -95,7 +95,7 @@ pub(super) fn check_change<R: Read>(
 }
 
 /// Refuses the backup of a source that takes no snapshots.
-pub(super) fn check_backup(source: &Source) -> Outcome<()> {
+pub(crate) fn check_backup(source: &Source) -> Outcome<()> {
     let why = if source.is_deleted() {
         "was deleted; apply it again to undo that"
     } else if source.is_journal_only() {
@@ -108,7 +108,7 @@ pub(super) fn check_backup(source: &Source) -> Outcome<()> {
 
 /// Deletes a source that has streams and no snapshots. It stops being followed at once; its record goes with a later
 /// deletion, after retention and garbage collection have removed its pages. Returns `None` if the record can go now.
-pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<Option<Reply>> {
+pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<Option<Reply>> {
     let name = &source.source;
     if cx.proposal.actor == Actor::System && !source.is_deleted() {
         return refuse(ErrorKind::Conflict, format!("source {name} was applied again"));

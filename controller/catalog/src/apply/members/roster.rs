@@ -22,7 +22,7 @@ const REMEMBERED_MAX: usize = 16;
 const TRANSFER_HOLD_MS: u64 = 10 * 60 * 1000;
 
 /// Refuses the proposal of a deposed leader.
-pub(super) fn check_tenure(txn: &impl Read, proposal: &Proposal) -> Result<Option<Refusal>> {
+pub(crate) fn check_tenure(txn: &impl Read, proposal: &Proposal) -> Result<Option<Refusal>> {
     let is_stale = !matches!(
         proposal.command,
         Command::Roster(RosterChange::Activate { .. }) | Command::Split(SplitChange::Force { .. })
@@ -33,7 +33,7 @@ pub(super) fn check_tenure(txn: &impl Read, proposal: &Proposal) -> Result<Optio
 }
 
 /// Runs after every accepted command: records who lacks its objects, or refuses it if too few members have them.
-pub(super) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     let Some(mut roster) = cx.txn.roster()? else {
         return Ok(());
     };
@@ -79,7 +79,7 @@ pub(super) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()>
 }
 
 /// Refuses the name of an existing member.
-pub(super) fn check_name_is_free<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<()> {
+pub(crate) fn check_name_is_free<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<()> {
     if cx
         .txn
         .roster()?
@@ -96,7 +96,7 @@ pub(super) fn check_name_is_free<R: Read>(cx: &Context<'_, '_, R>, name: &Name) 
 }
 
 /// Records a controller that has used its token, and assigns its node ID.
-pub(super) fn enrol<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, peer: &Peer) -> Outcome<()> {
+pub(crate) fn enrol<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, peer: &Peer) -> Outcome<()> {
     check_name_is_free(cx, name)?;
     let mut applicants = cx.txn.applicants()?;
     applicants.last_id = peer.id.max(applicants.last_id.saturating_add(1));
@@ -119,7 +119,7 @@ pub(super) fn remember<T>(list: &mut Vec<T>, item: T) {
     list.drain(..list.len().saturating_sub(REMEMBERED_MAX));
 }
 
-pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange) -> Outcome {
+pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange) -> Outcome {
     let roster = match (cx.txn.roster()?, change) {
         (Some(mut roster), change) => {
             update(cx, &mut roster, change)?;
@@ -350,7 +350,7 @@ pub(crate) fn check_removal<'r>(
 }
 
 /// Action and object for the audit log.
-pub(super) fn describe(change: &RosterChange) -> (&'static str, String) {
+pub(crate) fn describe(change: &RosterChange) -> (&'static str, String) {
     match change {
         RosterChange::Form { name, .. } => ("cluster.form", name.to_string()),
         RosterChange::Upgrade { level } => ("cluster.upgrade", format!("level {level}")),

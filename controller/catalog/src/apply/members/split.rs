@@ -12,7 +12,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, StoreId};
 
-pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &SplitChange) -> Outcome {
+pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &SplitChange) -> Outcome {
     match change {
         SplitChange::Force { id, generation } => force(cx, *id, *generation)?,
         SplitChange::LiftTombstones { packs } => {
@@ -134,7 +134,7 @@ fn reopen<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: StoreId) -> 
 }
 
 /// Action and object for the audit log.
-pub(super) fn describe(change: &SplitChange) -> (&'static str, String) {
+pub(crate) fn describe(change: &SplitChange) -> (&'static str, String) {
     match change {
         SplitChange::Force { id, generation } => (
             "site.force-failover",

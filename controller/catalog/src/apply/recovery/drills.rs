@@ -17,7 +17,7 @@ use holdfast_net::drill_report::Report;
 use holdfast_recovery::{Run, RunId, RunKind};
 use std::collections::BTreeSet;
 
-pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &DrillChange) -> Outcome {
+pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &DrillChange) -> Outcome {
     match change {
         DrillChange::Start(run) => start(cx, run),
         DrillChange::CleanUp {
@@ -31,7 +31,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &DrillChange)
 }
 
 /// The controller's changes that are audited: the start of a scheduled drill, and every result.
-pub(super) fn is_audited(change: &DrillChange, reply: &Reply) -> bool {
+pub(crate) fn is_audited(change: &DrillChange, reply: &Reply) -> bool {
     !matches!(change, DrillChange::CleanUp { .. }) && !matches!(reply, Reply::Refused(_))
 }
 
@@ -80,7 +80,7 @@ fn start<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run) -> Outcome {
             return refuse(ErrorKind::Conflict, text);
         }
     }
-    recovery::start(cx, run.clone())?;
+    super::start(cx, run.clone())?;
     let cleanup = agents.into_iter().map(|agent| Cleanup {
         agent,
         job: None,

@@ -100,7 +100,7 @@ fn backup(source: &Source, stats: &RunStats, measures: Measures) -> Backup {
 }
 
 /// Adds the anomaly of a backup's snapshot to the findings of its job.
-pub(super) fn add_finding<R: Read>(cx: &Context<'_, '_, R>, outcome: &mut JobOutcome) -> Outcome<()> {
+pub(crate) fn add_finding<R: Read>(cx: &Context<'_, '_, R>, outcome: &mut JobOutcome) -> Outcome<()> {
     let snapshot = outcome.snapshot.map(|id| cx.txn.snapshot(id)).transpose()?;
     if let Some(snapshot) = snapshot.flatten()
         && let Some(anomaly) = snapshot.anomaly
@@ -127,7 +127,7 @@ pub(super) fn add_finding<R: Read>(cx: &Context<'_, '_, R>, outcome: &mut JobOut
 
 /// Closes the incidents of a source, and accepts its current state. Suspect snapshots that were followed by normal ones
 /// remain suspect. Returns the number of incidents, and the time of the oldest accepted snapshot.
-pub(super) fn accept<R: Read>(
+pub(crate) fn accept<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
 ) -> Outcome<(u64, Option<UnixMillis>)> {

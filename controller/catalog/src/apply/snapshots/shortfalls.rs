@@ -12,7 +12,7 @@ use holdfast_core::{SourceRef, limits};
 use holdfast_policy::lost_most;
 
 /// Changes the record of a source. An empty record is not stored.
-pub(super) fn update<R: Read, T>(
+pub(crate) fn update<R: Read, T>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
     change: impl FnOnce(&mut Shortfall) -> T,
@@ -31,7 +31,7 @@ pub(super) fn update<R: Read, T>(
     Ok(result)
 }
 
-pub(super) fn fix_deadline<R: Read>(
+pub(crate) fn fix_deadline<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
     deadline: Deadline,

@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, VaultId, limits};
 
-pub(super) fn note<R: Read>(
+pub(crate) fn note<R: Read>(
     cx: &mut Context<'_, '_, R>,
     damaged: &[PackId],
     whole: &[PackId],
@@ -47,7 +47,7 @@ pub(super) fn note<R: Read>(
     Ok(())
 }
 
-pub(super) fn note_roots<R: Read>(
+pub(crate) fn note_roots<R: Read>(
     cx: &mut Context<'_, '_, R>,
     damaged: &[SnapshotId],
     intact: &[(VaultId, SnapshotId)],

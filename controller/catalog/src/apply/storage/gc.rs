@@ -27,7 +27,7 @@ fn check_none_runs<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
     }
 }
 
-pub(super) fn begin_beside<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
+pub(crate) fn begin_beside<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     check_none_runs(cx)?;
     put_run(cx, true)
 }
@@ -44,7 +44,7 @@ fn put_run<R: Read>(cx: &mut Context<'_, '_, R>, is_beside: bool) -> Outcome {
     Ok(Reply::Gc { fence: cx.index })
 }
 
-pub(super) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
+pub(crate) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     check_none_runs(cx)?;
     let (journals, open): (Vec<_>, Vec<_>) = cx
         .txn
@@ -68,7 +68,7 @@ pub(super) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     put_run(cx, false)
 }
 
-pub(super) fn end<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64) -> Outcome {
+pub(crate) fn end<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64) -> Outcome {
     check(cx, fence, 0)?;
     if !cx.txn.condemned_packs()?.is_empty() {
         return refuse(
@@ -80,7 +80,7 @@ pub(super) fn end<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64) -> Outcome {
     Ok(Reply::Done)
 }
 
-pub(super) fn forget<R: Read>(
+pub(crate) fn forget<R: Read>(
     cx: &mut Context<'_, '_, R>,
     fence: u64,
     ids: &[SnapshotId],
@@ -131,7 +131,7 @@ pub(super) fn forget<R: Read>(
     Ok(Reply::Count(count))
 }
 
-pub(super) fn register<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[RewrittenPack]) -> Outcome {
+pub(crate) fn register<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[RewrittenPack]) -> Outcome {
     check(cx, fence, packs.len())?;
     add_all(cx, packs)
 }
@@ -156,7 +156,7 @@ pub(super) fn add_all<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPa
 }
 
 /// Nothing that is checked from now on relies on these packs, and what was checked before is refused.
-pub(super) fn condemn<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
+pub(crate) fn condemn<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
     check(cx, fence, packs.len())?;
     let mut count = 0;
     for id in packs {
@@ -172,7 +172,7 @@ pub(super) fn condemn<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &
     Ok(Reply::Count(count))
 }
 
-pub(super) fn spare<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
+pub(crate) fn spare<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
     check(cx, fence, packs.len())?;
     for id in packs {
         cx.txn.delete(keys::pack_condemned(*id));
@@ -180,7 +180,7 @@ pub(super) fn spare<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[P
     Ok(Reply::Done)
 }
 
-pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
+pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
     check(cx, fence, packs.len())?;
     let is_beside = cx.txn.gc_run()?.is_some_and(|run| run.is_beside);
     let mut count = 0;
@@ -218,7 +218,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[
 }
 
 /// Bounds an entry.
-pub(super) fn check_batch(items: usize) -> Outcome<()> {
+pub(crate) fn check_batch(items: usize) -> Outcome<()> {
     if items > GC_BATCH {
         return refuse(
             ErrorKind::TooLarge,
@@ -228,7 +228,7 @@ pub(super) fn check_batch(items: usize) -> Outcome<()> {
     Ok(())
 }
 
-pub(super) fn check<R: Read>(cx: &Context<'_, '_, R>, fence: u64, items: usize) -> Outcome<()> {
+pub(crate) fn check<R: Read>(cx: &Context<'_, '_, R>, fence: u64, items: usize) -> Outcome<()> {
     check_batch(items)?;
     match cx.txn.gc_run()? {
         Some(run) if run.fence == fence => Ok(()),

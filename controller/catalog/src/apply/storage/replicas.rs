@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 const REPLICAS_MAX: usize = 16;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChange) -> Outcome {
+pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChange) -> Outcome {
     match change {
         ReplicaChange::Put { name, id, document } => return put(cx, name, *id, document),
         ReplicaChange::Delete { name } => {
@@ -137,7 +137,7 @@ fn update<R: Read>(
 }
 
 /// Leaves a tombstone of a snapshot or page: copies delete nothing without one.
-pub(super) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
+pub(crate) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
     if !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty() || cx.txn.roster()?.is_some() {
         cx.txn.put(keys::root_forgotten(id), &cx.now)?;
         cx.txn.delete(keys::protection(id));
@@ -147,7 +147,7 @@ pub(super) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotI
 }
 
 /// How a backup ends whose agent got no answer to its commit. Where its policy has `after`, success would promise too much.
-pub(super) fn unacknowledged<R: Read>(
+pub(crate) fn unacknowledged<R: Read>(
     cx: &Context<'_, '_, R>,
     job: &Job,
     committed: JobOutcome,
@@ -179,7 +179,7 @@ pub(super) fn unacknowledged<R: Read>(
 }
 
 /// Action and object for the audit trail.
-pub(super) fn describe(change: &ReplicaChange) -> (&'static str, String) {
+pub(crate) fn describe(change: &ReplicaChange) -> (&'static str, String) {
     match change {
         ReplicaChange::Put { name, .. } => ("store.put", name.to_string()),
         ReplicaChange::Delete { name } => ("store.delete", name.to_string()),

@@ -14,7 +14,7 @@ use holdfast_core::ErrorKind;
 pub(crate) const CONCURRENT_ROTATION: &str =
     "another command changed the vault's keys at the same time; see `holdfastctl key status`";
 
-pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &KeyChange) -> Outcome {
+pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &KeyChange) -> Outcome {
     match change {
         KeyChange::Rotate {
             vault,
@@ -64,7 +64,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &KeyChange) -
 }
 
 /// Action and object for the audit log.
-pub(super) fn describe(change: &KeyChange) -> (&'static str, String) {
+pub(crate) fn describe(change: &KeyChange) -> (&'static str, String) {
     match change {
         KeyChange::Rotate { name, epoch, .. } => ("key.rotate", format!("{name} (epoch {epoch})")),
         KeyChange::Distribute {

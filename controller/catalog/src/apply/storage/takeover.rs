@@ -21,7 +21,7 @@ use crate::{
 use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
 
-pub(super) fn source<R: Read>(
+pub(crate) fn source<R: Read>(
     cx: &mut Context<'_, '_, R>,
     (agent, is_retired): (&Agent, bool),
     old: &Source,
@@ -168,7 +168,7 @@ fn add_findings<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, findings:
 }
 
 /// Pages come in their order, but with gaps: policies have deleted some.
-pub(super) fn page<R: Read>(
+pub(crate) fn page<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
     vault: VaultId,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::access::{AccessChange, AccessQueries as _, UserRole, UserSpec};
-use access::sensitive;
+use crate::apply::access::sensitive;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 

@@ -11,7 +11,6 @@ use crate::{
     output,
     rows::VaultRow,
 };
-use clap::Args;
 use holdfast_core::{ErrorKind, Name, limits, message, unix_millis};
 use holdfast_net::{
     Fault, Identity, Role,
@@ -26,7 +25,7 @@ use std::path::PathBuf;
 
 type Control = ControlServiceClient<holdfast_net::client::Connection>;
 
-pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
+pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     let before = match Context::load(dir.clone()) {
         Ok(context) => Some(context),
         Err(fault) if fault.kind == ErrorKind::NotFound && !Context::exists(&dir) => None,
@@ -151,7 +150,7 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
 }
 
 /// Controllers take a certificate with the kit's name as proof that the caller holds the kit.
-pub(super) fn check_name(name: &Name) -> Result<()> {
+pub(crate) fn check_name(name: &Name) -> Result<()> {
     if name.as_str() == KIT {
         return Err(invalid(format!("the administrator name {KIT} is reserved"))
             .with_hint("choose another with --admin NAME"));
@@ -159,7 +158,7 @@ pub(super) fn check_name(name: &Name) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn issue(kit: &RecoveryKit, name: Name, incarnation: u32) -> Result<TlsIdentity> {
+pub(crate) fn issue(kit: &RecoveryKit, name: Name, incarnation: u32) -> Result<TlsIdentity> {
     let key = TlsKey::generate().map_err(lift)?;
     let request = key.certificate_request().map_err(lift)?;
     let identity = Identity {

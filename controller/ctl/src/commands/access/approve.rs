@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub(super) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
     let format = args.output.output;
     if args.enable || args.disable {
         return set_rule(cluster, args.enable, format).await;

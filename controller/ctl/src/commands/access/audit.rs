@@ -23,7 +23,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub(super) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<()> {
+pub(crate) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<()> {
     match args.command {
         None => list(&connect(config_dir).await?, args.output.output).await,
         Some(AuditCommand::Export { out }) => export(&connect(config_dir).await?, out.as_deref()).await,

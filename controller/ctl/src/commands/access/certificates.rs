@@ -15,17 +15,17 @@ const RENEW: &str = "holdfastctl admin renew --kit FILE";
 
 /// A certificate that somebody relies on.
 #[derive(Debug, Serialize)]
-pub(super) struct Certificate {
+pub(crate) struct Certificate {
     /// `admin`, `user`, `controller`, `issuing-ca` or `root-ca`.
     kind: String,
     name: String,
     ends_at: Option<String>,
     /// What is wrong; nothing as a rule.
-    pub(super) problem: Option<String>,
+    pub(crate) problem: Option<String>,
     /// What helps.
-    pub(super) next: Option<String>,
+    pub(crate) next: Option<String>,
     #[serde(skip)]
-    pub(super) detail: String,
+    pub(crate) detail: String,
 }
 
 impl Certificate {
@@ -57,7 +57,7 @@ impl Certificate {
     }
 
     /// What it is called.
-    pub(super) fn title(&self) -> String {
+    pub(crate) fn title(&self) -> String {
         match self.kind.as_str() {
             "admin" | "user" => "certificate".into(),
             "controller" => format!("certificate of controller {}", self.name),
@@ -68,14 +68,14 @@ impl Certificate {
     }
 
     /// The problem as a warning in one line.
-    pub(super) fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         let (problem, next) = (self.problem.as_ref()?, self.next.as_ref()?);
         Some(format!("{}: {problem}; next: {next}", self.title()))
     }
 }
 
 /// Those that the admin's own files show.
-pub(super) fn of_context(context: &Context, now: UnixMillis) -> Result<Vec<Certificate>, NetError> {
+pub(crate) fn of_context(context: &Context, now: UnixMillis) -> Result<Vec<Certificate>, NetError> {
     let name = context.tls.identity().name.as_str();
     let own = Certificate::new(
         context.tls.identity().role.as_str(),
@@ -107,7 +107,7 @@ pub(super) fn of_context(context: &Context, now: UnixMillis) -> Result<Vec<Certi
 }
 
 /// Those that a controller tells of.
-pub(super) fn of_controller(told: Vec<v1::CertificateStatus>, now: UnixMillis) -> Vec<Certificate> {
+pub(crate) fn of_controller(told: Vec<v1::CertificateStatus>, now: UnixMillis) -> Vec<Certificate> {
     let look = |told: v1::CertificateStatus| {
         let v1::CertificateStatus {
             kind,

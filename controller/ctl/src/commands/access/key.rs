@@ -37,7 +37,7 @@ struct Report<'a> {
     skipped_stores: &'a BTreeMap<String, String>,
 }
 
-pub(super) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
     match command {
         KeyCommand::Rotate(args) => {
             let (vault, keys) = open(cluster, &args.vault).await?;

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 /// Lifetime of a token that is used by the command that creates it.
 const IMMEDIATE_TTL: Duration = Duration::from_secs(120);
 
-pub(super) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
+pub(crate) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
     if let Some(out) = args.out.as_deref().filter(|out| out.exists()) {
         return Err(
             fault(ErrorKind::Conflict, format!("{} already exists", out.display()))
@@ -31,7 +31,7 @@ pub(super) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
 }
 
 /// Returns the text of a token for an agent that joins immediately.
-pub(super) async fn for_agent(cluster: &Cluster, name: &Name) -> Result<Zeroizing<String>> {
+pub(crate) async fn for_agent(cluster: &Cluster, name: &Name) -> Result<Zeroizing<String>> {
     let args = TokenArgs {
         name: name.clone(),
         role: Role::Agent,

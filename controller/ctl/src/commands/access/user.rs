@@ -13,7 +13,7 @@ use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
 use serde::Serialize;
 
-pub(super) async fn run(cluster: &Cluster, command: UserCommand) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Create(args) => create(cluster, &args).await,
         UserCommand::List(args) => {

@@ -19,7 +19,7 @@ struct Checked<'a> {
     recoverable: Option<&'a Recoverable>,
 }
 
-pub(super) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -> Result<()> {
     let request = v1::RunCheckRequest {
         request_id: request_id(),
         source: Some(wire_source(source)),

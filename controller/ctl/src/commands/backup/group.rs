@@ -20,7 +20,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 const RECENT: u32 = 16;
 
 /// Returns whether the group was created, and whether it changed.
-pub(super) async fn put(cluster: &Cluster, document: &GroupDocument) -> Result<(bool, bool)> {
+pub(crate) async fn put(cluster: &Cluster, document: &GroupDocument) -> Result<(bool, bool)> {
     let request = v1::PutGroupRequest {
         request_id: request_id(),
         document: serde_json::to_string(document).map_err(lift_display)?,
@@ -33,7 +33,7 @@ pub(super) async fn put(cluster: &Cluster, document: &GroupDocument) -> Result<(
     Ok((answer.created, answer.changed))
 }
 
-pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
+pub(crate) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
     let request = v1::DeleteGroupRequest {
         request_id: request_id(),
         name: name.to_string(),
@@ -47,7 +47,7 @@ pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
 }
 
 /// Every group.
-pub(super) async fn list(cluster: &Cluster) -> Result<Vec<GroupRow>> {
+pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<GroupRow>> {
     let found = pages(|after| async {
         let request = v1::ListGroupsRequest { after };
         let answer = cluster.control().list_groups(request).await?.into_inner();
@@ -58,7 +58,7 @@ pub(super) async fn list(cluster: &Cluster) -> Result<Vec<GroupRow>> {
 }
 
 /// The runs of one group or of all, newest first.
-pub(super) async fn runs(
+pub(crate) async fn runs(
     cluster: &Cluster,
     group: Option<&str>,
     include_expired: bool,
@@ -79,7 +79,7 @@ pub(super) async fn runs(
 }
 
 /// `backup run --group`.
-pub(super) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: Format) -> Result<()> {
+pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: Format) -> Result<()> {
     let request = v1::RunGroupRequest {
         request_id: request_id(),
         name: name.to_string(),

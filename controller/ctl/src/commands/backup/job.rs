@@ -28,7 +28,7 @@ struct Cancelled {
     state: &'static str,
 }
 
-pub(super) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
+pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
     let job = parse(job)?;
     let request = v1::CancelJobRequest {
         request_id: request_id(),
@@ -53,7 +53,7 @@ pub(super) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Resu
     }
 }
 
-pub(super) async fn watch(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
+pub(crate) async fn watch(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
     let ended = follow(cluster, parse(job)?).await?;
     run_notes::print(cluster, &ended).await;
     match ended.kind.as_str() {
@@ -64,7 +64,7 @@ pub(super) async fn watch(cluster: &Cluster, job: &str, format: Format) -> Resul
 }
 
 /// Follows a job to its end, through restarts of the controller.
-pub(super) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
+pub(crate) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     tokio::select! {
         outcome = follow_uninterrupted(cluster, job) => outcome,
         _ = tokio::signal::ctrl_c() => {
@@ -166,13 +166,13 @@ async fn one_stream(
 }
 
 /// Shows how a job ended, and turns that into the command's outcome.
-pub(super) fn finish(job: JobRow, format: Format) -> Result<()> {
+pub(crate) fn finish(job: JobRow, format: Format) -> Result<()> {
     show(&job, format)?;
     outcome(&job)
 }
 
 /// Shows how a job ended.
-pub(super) fn show(job: &JobRow, format: Format) -> Result<()> {
+pub(crate) fn show(job: &JobRow, format: Format) -> Result<()> {
     for warning in job.limit_warnings() {
         message!("warning: limits: {warning}");
     }
@@ -207,7 +207,7 @@ pub(super) fn show(job: &JobRow, format: Format) -> Result<()> {
 }
 
 /// How a job ended, as the outcome of the command that asked for it.
-pub(super) fn outcome(job: &JobRow) -> Result<()> {
+pub(crate) fn outcome(job: &JobRow) -> Result<()> {
     let what = format!("{} of {}", job.kind, job.source);
     let why = job
         .error

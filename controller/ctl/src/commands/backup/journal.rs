@@ -23,7 +23,7 @@ struct Reset<'a> {
 }
 
 /// Closes a source's journal, and takes the backup that the next one begins with.
-pub(super) async fn reset(
+pub(crate) async fn reset(
     cluster: &Cluster,
     source: SourceRef,
     with_backup: bool,
@@ -63,7 +63,7 @@ pub(super) async fn reset(
 }
 
 /// Says that WAL in a lost agent's spool will never come.
-pub(super) async fn give_up(
+pub(crate) async fn give_up(
     cluster: &Cluster,
     source: &SourceRef,
     agent: &Name,

@@ -11,7 +11,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 /// Shows what the source's policy does with each snapshot.
-pub(super) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) -> Result<()> {
+pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) -> Result<()> {
     let request = v1::PlanRetentionRequest {
         source: Some(wire_source(source)),
     };
@@ -38,7 +38,7 @@ struct Accepted<'s> {
 }
 
 /// Says that what changed all at once was meant.
-pub(super) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format) -> Result<()> {
+pub(crate) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format) -> Result<()> {
     let request = v1::AcceptChangeRequest {
         request_id: request_id(),
         source: Some(wire_source(source)),
@@ -63,7 +63,7 @@ pub(super) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format
 }
 
 /// Ends the pause after a rollback.
-pub(super) async fn resume(cluster: &Cluster, format: Format) -> Result<()> {
+pub(crate) async fn resume(cluster: &Cluster, format: Format) -> Result<()> {
     let request = v1::ResumeRetentionRequest {
         request_id: request_id(),
     };

@@ -20,7 +20,7 @@ struct Changed {
     undo_until: Option<String>,
 }
 
-pub(super) async fn delete(cluster: &Cluster, text: &str, format: Format) -> Result<()> {
+pub(crate) async fn delete(cluster: &Cluster, text: &str, format: Format) -> Result<()> {
     let snapshot = named(cluster, text).await?;
     let request = v1::DeleteSnapshotRequest {
         request_id: request_id(),
@@ -45,7 +45,7 @@ pub(super) async fn delete(cluster: &Cluster, text: &str, format: Format) -> Res
     Ok(())
 }
 
-pub(super) async fn undelete(cluster: &Cluster, text: &str, format: Format) -> Result<()> {
+pub(crate) async fn undelete(cluster: &Cluster, text: &str, format: Format) -> Result<()> {
     let snapshot = named(cluster, text).await?;
     let request = v1::UndeleteSnapshotRequest {
         request_id: request_id(),
@@ -68,18 +68,18 @@ pub(super) async fn undelete(cluster: &Cluster, text: &str, format: Format) -> R
 
 /// Why a snapshot stays, and until when; an empty reason releases it.
 #[derive(Default)]
-pub(super) struct Hold {
+pub(crate) struct Hold {
     pub(super) reason: String,
     pub(super) until: Option<u64>,
 }
 
 /// Reads `--until`.
-pub(super) fn end_of_hold(text: &str) -> Result<u64> {
+pub(crate) fn end_of_hold(text: &str) -> Result<u64> {
     time_of("--until", text)
 }
 
 /// The time that an option names.
-pub(super) fn time_of(option: &str, text: &str) -> Result<u64> {
+pub(crate) fn time_of(option: &str, text: &str) -> Result<u64> {
     match parse_at(text) {
         Ok(At::Time(millis)) => Ok(millis),
         Err(fault) if lacks_zone(text) => Err(fault),
@@ -96,7 +96,7 @@ struct Held<'h> {
     until: Option<String>,
 }
 
-pub(super) async fn hold(cluster: &Cluster, text: &str, hold: &Hold, format: Format) -> Result<()> {
+pub(crate) async fn hold(cluster: &Cluster, text: &str, hold: &Hold, format: Format) -> Result<()> {
     let snapshot = named(cluster, text).await?;
     let until = hold.until.unwrap_or_default();
     let request = v1::HoldSnapshotRequest {

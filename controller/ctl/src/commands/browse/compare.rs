@@ -25,7 +25,7 @@ const TEXT_MAX: usize = 256 << 20;
 
 /// How text files are compared.
 #[derive(Clone, Copy)]
-pub(super) struct TextOptions {
+pub(crate) struct TextOptions {
     pub show_secrets: bool,
 }
 
@@ -158,7 +158,7 @@ impl Row for DifferenceRow {
     }
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     cluster: &Cluster,
     before: &Address,
     after: &Address,

@@ -101,7 +101,7 @@ async fn check_has_keys(cluster: &Cluster, snapshots: &[SnapshotRow]) -> Result<
     Ok(())
 }
 
-pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
     let mut all = cluster.snapshots(args.source.as_ref(), false).await?;
     all.retain(|row| row.state == "visible");
     check_has_keys(cluster, &all).await?;

@@ -14,7 +14,7 @@ use serde::Serialize;
 use std::net::SocketAddr;
 
 /// How to open a controller that listens on loopback to other hosts.
-pub(super) const HOW_TO_ADMIT_HOSTS: &str = "set `listen = \"0.0.0.0:PORT\"` in controller.toml with the current port, restart the controller, and run \
+pub(crate) const HOW_TO_ADMIT_HOSTS: &str = "set `listen = \"0.0.0.0:PORT\"` in controller.toml with the current port, restart the controller, and run \
          `holdfastctl address add HOST:PORT`";
 
 #[derive(Serialize)]
@@ -22,7 +22,7 @@ struct Told {
     addresses: Vec<String>,
 }
 
-pub(super) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()> {
     let (addresses, format) = match command {
         AddressCommand::Add { address, output } => {
             let is_first_remote =
@@ -54,7 +54,7 @@ pub(super) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()
 
 /// Advertises the host name that this client uses, if the controller advertises nothing. A controller that listens on all
 /// interfaces may not know its name, and other gRPC clients require that name in its certificate.
-pub(super) async fn advertise_host_name(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn advertise_host_name(cluster: &Cluster) -> Result<()> {
     let is_named =
         |address: &String| address.parse::<SocketAddr>().is_err() && !address.starts_with("localhost:");
     if let Some(address) = cluster.addresses.in_order().into_iter().next().filter(is_named)

@@ -24,7 +24,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Most voters; further members stay learners.
 const VOTERS_MAX: usize = 5;
 
-pub(super) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) -> Result<()> {
+pub(crate) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) -> Result<()> {
     let cluster = &match &command {
         ClusterCommand::SetAddress(args) => {
             super::member_addresses::set(&crate::context::directory(config_dir)?, args).await?
@@ -162,7 +162,7 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
 }
 
 /// Signs a new issuing CA for a controller other than the leader.
-pub(super) async fn issue_ca(control: &mut Control, kit: &RecoveryKit, name: &str) -> Result<()> {
+pub(crate) async fn issue_ca(control: &mut Control, kit: &RecoveryKit, name: &str) -> Result<()> {
     let request = control
         .request_member_ca(v1::RequestMemberCaRequest { name: name.into() })
         .await?

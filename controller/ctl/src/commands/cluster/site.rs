@@ -20,7 +20,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a planned failover may take.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Result<()> {
+pub(crate) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Result<()> {
     match command {
         SiteCommand::List(output) => print(&connect(config_dir).await?, output.output).await,
         SiteCommand::Assign { member, site, output } => {

@@ -128,7 +128,7 @@ struct Verified {
 }
 
 /// Needs no connection.
-pub(in crate::commands) fn verify(
+pub(crate) fn verify(
     config_dir: Option<PathBuf>,
     path: &Path,
     ca: Option<&Path>,

@@ -31,7 +31,7 @@ const CATALOG_COPIES: usize = 32;
 /// Progress is told after so many bytes.
 const PROGRESS_BYTES: u64 = 1 << 30;
 
-pub(in crate::commands) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
+pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
     let new = &args.rebuild;
     let (Some(address), Some(new_kit), Some(controller_dir)) =
         (&new.address, &new.new_kit, &new.controller_dir)

@@ -33,7 +33,7 @@ struct RestoredMember {
     report: Option<serde_json::Value>,
 }
 
-pub(super) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> {
     let name: Name = args
         .source
         .parse()

@@ -6,7 +6,6 @@ use crate::{
     error::Result,
     output::{self, bytes, time},
 };
-use clap::Args;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -25,7 +24,7 @@ struct Freed {
     too_new_until: Option<String>,
 }
 
-pub(super) async fn run(cluster: &Cluster, args: &GcArgs) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, args: &GcArgs) -> Result<()> {
     let GcArgs {
         dry_run,
         ignore_undo_period,

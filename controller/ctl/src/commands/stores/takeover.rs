@@ -35,7 +35,7 @@ struct Report<'a> {
     known_journal_pages: u64,
 }
 
-pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
     let (recovery, store) = recover::open(&args.from, args.credentials.as_deref(), &kit).await?;
     check_store(cluster, store).await?;
@@ -142,7 +142,7 @@ async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
 }
 
 /// The messages for the controller, and how many roots are left out of them.
-pub(super) async fn parts(
+pub(crate) async fn parts(
     cluster: &Cluster,
     recovery: &Recovery,
     kit: &RecoveryKit,

@@ -2,7 +2,7 @@
 //! with keys.
 
 mod streams;
-pub(super) mod test_restore;
+pub(crate) mod test_restore;
 
 use crate::{
     cluster::Cluster,
@@ -96,7 +96,7 @@ impl Report {
     }
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     cluster: &Cluster,
     source: Option<&SourceRef>,
     read_data: bool,

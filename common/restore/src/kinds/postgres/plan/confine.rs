@@ -9,7 +9,7 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, path::Path};
 /// Refuses what is not allowed before anything is written.
 ///
 /// `map` is the `tablespace_map` that the server gets: it makes its links by it, and may find more in it than the backup has.
-pub(super) fn check(
+pub(crate) fn check(
     allowed: &AllowedTargets,
     dir: &Path,
     tablespaces: &[TablespaceTarget],
@@ -31,7 +31,7 @@ pub(super) fn check(
 }
 
 /// Refuses one place.
-pub(super) fn place(allowed: &AllowedTargets, what: &str, dir: &Path) -> Result<()> {
+pub(crate) fn place(allowed: &AllowedTargets, what: &str, dir: &Path) -> Result<()> {
     match allowed.find(dir).map_err(failed(dir))? {
         Some(_) => Ok(()),
         None => Err(refused(what, dir)),

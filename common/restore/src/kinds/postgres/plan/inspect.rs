@@ -40,7 +40,7 @@ const LANDMARKS: [&str; 5] = [
 ///
 /// # Errors
 /// `Corrupt` for a control file that cannot be read; those of the file system.
-pub(super) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Result<Looked> {
+pub(crate) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Result<Looked> {
     let allowed = request.allowed.as_ref();
     let dir = target_dir::look(&request.dir, allowed)?;
     let ((holds, control), running) = match &dir {
@@ -134,7 +134,7 @@ fn by_its_wal(dir: BorrowedFd<'_>) -> Option<Holds> {
 }
 
 /// Refuses a directory in which a server runs now, or sessions of one.
-pub(super) fn refuse_running(dir: BorrowedFd<'_>, path: &Path) -> Result<()> {
+pub(crate) fn refuse_running(dir: BorrowedFd<'_>, path: &Path) -> Result<()> {
     match running(dir, path)? {
         Some(pid) => {
             let dir = path.display().to_string();
@@ -169,7 +169,7 @@ fn running(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
 }
 
 /// Where the link of a tablespace leads.
-pub(super) fn link(dir: BorrowedFd<'_>, oid: u32) -> Option<PathBuf> {
+pub(crate) fn link(dir: BorrowedFd<'_>, oid: u32) -> Option<PathBuf> {
     let links = open_dir(dir, b"pg_tblspc").ok()?;
     let target = fs::readlinkat(links, oid.to_string(), Vec::new()).ok()?;
     Some(PathBuf::from(OsStr::from_bytes(target.to_bytes()))).filter(|path| path.is_absolute())

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 /// # Errors
 /// `Invalid` when a moved tablespace is not in it: replay would make it at its own place after all. `Corrupt` for what
 /// no server writes.
-pub(super) fn moved(
+pub(crate) fn moved(
     map: Option<&[u8]>,
     tablespaces: &[TablespaceTarget],
 ) -> Result<Option<Vec<u8>>, PostgresError> {

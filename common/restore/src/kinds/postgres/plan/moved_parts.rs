@@ -17,7 +17,7 @@ use holdfast_repo::{Entry, EntryKind};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Refuses a backup that has such a link; on a thread that may wait.
-pub(super) fn refuse(
+pub(crate) fn refuse(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
     backup: &Backup,

@@ -38,7 +38,7 @@ fn is_servers(name: &[u8]) -> bool {
 }
 
 /// Names at the top of a data directory that a restore leaves alone: what restores put aside, and people's files that are mounted.
-pub(super) fn kept_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
+pub(crate) fn kept_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
     let all = files::list(dir).map_err(failed("list", b"the data directory"))?;
     let is_kept = |name: &Vec<u8>| {
         [ASIDE, directory::ASIDE]
@@ -51,7 +51,7 @@ pub(super) fn kept_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
 }
 
 /// Moves them aside, and says where.
-pub(super) fn set_aside(
+pub(crate) fn set_aside(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
     (data, path): (BorrowedFd<'_>, &Path),

@@ -13,7 +13,7 @@ use holdfast_repo::Entry;
 ///
 /// # Errors
 /// `Conflict` where its number is somebody else's, and nobody has its name.
-pub(super) fn of(snapshot: &Snapshot, owners: Owners) -> Result<(Owner, Renumbered)> {
+pub(crate) fn of(snapshot: &Snapshot, owners: Owners) -> Result<(Owner, Renumbered)> {
     let sealed = &snapshot.root().sealed;
     let tree = sealed.trees.iter().find(|tree| tree.path == DATA.as_bytes());
     let tree = tree.ok_or_else(|| PostgresError::bad("it has no data directory"))?;

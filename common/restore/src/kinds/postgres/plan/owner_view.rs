@@ -33,13 +33,13 @@ const ACL_GROUP_OBJ: u8 = 4;
 const ACL_GROUP: u8 = 8;
 
 /// A user with all its groups.
-pub(super) struct OwnerView {
+pub(crate) struct OwnerView {
     uid: u32,
     groups: Vec<u32>,
 }
 
 impl OwnerView {
-    pub(super) fn of(owner: RunAs) -> Self {
+    pub(crate) fn of(owner: RunAs) -> Self {
         let mut groups = owner.further_groups();
         // Not the directory's group: after `chown postgres DIR` that is still root's.
         groups.extend(owner.login_group().or((owner.gid != 0).then_some(owner.gid)));
@@ -50,7 +50,7 @@ impl OwnerView {
     }
 
     /// Opens a regular file.
-    pub(super) fn open(&self, path: &Path) -> io::Result<File> {
+    pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
         let path = path.canonicalize()?;
         let (dir, name) = path
             .parent()

@@ -23,7 +23,7 @@ use std::{
 };
 
 const AUTO: &str = "postgresql.auto.conf";
-pub(super) const PRELOAD: &str = "shared_preload_libraries";
+pub(crate) const PRELOAD: &str = "shared_preload_libraries";
 const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
 const LOG_DIRECTORY: &str = "log_directory";
 const DEFAULT_PORT: u16 = 5432;
@@ -75,7 +75,7 @@ pub async fn address_in_use(snapshot: &Snapshot) -> Result<Option<String>> {
 }
 
 /// The server's settings, as they were backed up.
-pub(super) struct BackedUpSettings {
+pub(crate) struct BackedUpSettings {
     auto: SettingsFile,
     main: SettingsFile,
     /// The names of the files that were saved from outside the data directory.
@@ -199,7 +199,7 @@ fn is_on(text: &str) -> bool {
 }
 
 /// The server's `$libdir`, which always contains PL/pgSQL. `None` for an unknown layout.
-pub(super) fn library_dir(bin: &Path) -> Option<PathBuf> {
+pub(crate) fn library_dir(bin: &Path) -> Option<PathBuf> {
     let program = bin.join("postgres").canonicalize().ok()?;
     let prefix = program.parent()?.parent()?;
     let mut dirs = LIBRARY_DIRS.iter().map(|dir| prefix.join(dir));
@@ -207,7 +207,7 @@ pub(super) fn library_dir(bin: &Path) -> Option<PathBuf> {
 }
 
 /// The entries of a list of libraries.
-pub(super) fn library_names(list: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn library_names(list: &str) -> impl Iterator<Item = &str> {
     list.split(',')
         .take(LIBRARIES_MAX)
         .map(|name| name.trim().trim_matches('"'))

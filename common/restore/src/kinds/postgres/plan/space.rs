@@ -8,7 +8,7 @@ use crate::{
     Result,
     error::postgres::{
         PostgresError,
-        space_shortfall::{Lack, told},
+        space_shortfall::Lack,
     },
     kinds::postgres::files::failed,
 };
@@ -25,13 +25,13 @@ use std::{
 };
 
 /// Segments that a server makes for itself, beside those that are restored.
-pub(super) const SEGMENTS_SPARE: u64 = 3;
+pub(crate) const SEGMENTS_SPARE: u64 = 3;
 /// Deepest directory that is looked into: clusters have four levels.
 const DEPTH_MAX: usize = 8;
 
 /// What lies in the targets that makes room for what comes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Replaced {
+pub(crate) enum Replaced {
     /// Nothing.
     Nothing,
     /// All but WAL.
@@ -81,7 +81,7 @@ pub(super) fn lacks(shares: &[Share], free: impl Fn(u64) -> u64) -> Vec<Lack> {
 ///
 /// # Errors
 /// `NoSpace` with what is needed and what is free; those of the file system.
-pub(super) fn check(coming: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<()> {
+pub(crate) fn check(coming: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<()> {
     let (mut shares, mut free) = (Vec::new(), Vec::new());
     for (dir, comes) in coming {
         let existing = existing(&dir);
@@ -156,6 +156,7 @@ fn taken(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> rustix
 
 #[cfg(test)]
 mod tests {
+use crate::error::postgres::space_shortfall::told;
     use super::*;
 
     fn share(dir: &str, device: u64, comes: u64, replaces: u64) -> Share {

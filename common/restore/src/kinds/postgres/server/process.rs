@@ -16,13 +16,13 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Whether it runs. One that has ended and that its parent never asked about does not, though it still has its number.
-pub(super) fn is_running(pid: Pid) -> bool {
+pub(crate) fn is_running(pid: Pid) -> bool {
     test_kill_process(pid) != Err(Errno::SRCH) && !has_ended(pid)
 }
 
 /// Whether sessions go on whose server has ended, by the shared memory that its file names: they may still write. Servers do not start
 /// beside them either.
-pub(super) fn has_sessions(pid_file: &str) -> bool {
+pub(crate) fn has_sessions(pid_file: &str) -> bool {
     let Some(memory) = memory_in(pid_file) else {
         return false;
     };
@@ -42,7 +42,7 @@ pub(super) fn has_sessions(pid_file: &str) -> bool {
 
 /// A server process for which `path`, from its working directory, is `dir`. Device and inode are the same in every container;
 /// process numbers and paths are not. A process whose directory is hidden counts if its number in its own container is `inner`.
-pub(super) fn server_using(dir: BorrowedFd<'_>, path: &str, inner: Option<i32>) -> Option<i32> {
+pub(crate) fn server_using(dir: BorrowedFd<'_>, path: &str, inner: Option<i32>) -> Option<i32> {
     let wanted = rustix::fs::fstat(dir).ok()?;
     let is_it = |pid: &i32| {
         let read = |name| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();

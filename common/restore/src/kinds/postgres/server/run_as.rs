@@ -99,7 +99,7 @@ impl RunAs {
     }
 
     /// The groups that list the user as a member in `/etc/group`.
-    pub(super) fn further_groups(self) -> Vec<u32> {
+    pub(crate) fn further_groups(self) -> Vec<u32> {
         let users = Accounts::read(Accounts::USERS).unwrap_or_default();
         let groups = std::fs::read(Accounts::GROUPS).unwrap_or_default();
         let groups = String::from_utf8_lossy(&groups);

@@ -22,15 +22,15 @@ use std::{
     },
 };
 
-pub(super) const NAME: &str = "pg_wal";
+pub(crate) const NAME: &str = "pg_wal";
 /// How names of directories begin in which old WAL is kept.
-pub(super) const ASIDE: &str = "pg_wal.before-restore-";
-pub(super) const STATUS: &[u8] = b"archive_status";
+pub(crate) const ASIDE: &str = "pg_wal.before-restore-";
+pub(crate) const STATUS: &[u8] = b"archive_status";
 /// What servers keep in `pg_wal` beside the WAL.
 const SUBDIRS: [&[u8]; 2] = [STATUS, b"summaries"];
 
 /// Opens a directory, through links.
-pub(super) fn follow(data: BorrowedFd<'_>, name: &str) -> rustix::io::Result<OwnedFd> {
+pub(crate) fn follow(data: BorrowedFd<'_>, name: &str) -> rustix::io::Result<OwnedFd> {
     fs::openat(
         data,
         name,
@@ -39,13 +39,13 @@ pub(super) fn follow(data: BorrowedFd<'_>, name: &str) -> rustix::io::Result<Own
     )
 }
 
-pub(super) fn is_link(data: BorrowedFd<'_>) -> bool {
+pub(crate) fn is_link(data: BorrowedFd<'_>) -> bool {
     fs::readlinkat(data, NAME, Vec::new()).is_ok()
 }
 
 /// `pg_wal`, if it is a mount point or a link that stays. The cluster's owner can let a link lead anywhere, so it stays only if it
 /// leads to a directory of that owner, outside the data directory, to which restores may write.
-pub(super) fn separate(
+pub(crate) fn separate(
     data: BorrowedFd<'_>,
     owner: Owner,
     allowed: Option<&AllowedTargets>,
@@ -77,7 +77,7 @@ pub(super) fn kept(data: BorrowedFd<'_>) -> Result<BTreeMap<u32, String>> {
 }
 
 /// Keeps the WAL; gives where, relative to the data directory, or none if there is none.
-pub(super) fn set_aside(
+pub(crate) fn set_aside(
     data: BorrowedFd<'_>,
     separate: Option<&OwnedFd>,
     owner: Owner,
@@ -119,7 +119,7 @@ fn link_all(from: BorrowedFd<'_>, above: BorrowedFd<'_>, name: &[u8], owner: Own
 }
 
 /// Removes what a server or an interrupted restore wrote there.
-pub(super) fn clear(wal: BorrowedFd<'_>) -> Result<()> {
+pub(crate) fn clear(wal: BorrowedFd<'_>) -> Result<()> {
     let subdirs: Vec<OwnedFd> = SUBDIRS
         .iter()
         .filter_map(|name| open_dir(wal, name).ok())
@@ -133,7 +133,7 @@ pub(super) fn clear(wal: BorrowedFd<'_>) -> Result<()> {
 }
 
 /// Gives the WAL to whom the cluster belongs, whoever's it was where the agent gathered it, and syncs its file system.
-pub(super) fn hand_over(wal: BorrowedFd<'_>, owner: Owner, is_separate: bool) -> Result<()> {
+pub(crate) fn hand_over(wal: BorrowedFd<'_>, owner: Owner, is_separate: bool) -> Result<()> {
     let status = make_dir(wal, STATUS)?;
     for dir in [status.as_fd(), wal] {
         for name in servers_files(dir)? {
@@ -167,7 +167,7 @@ fn servers_files(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
 }
 
 /// The cluster whose segments lie there; none if there are none.
-pub(super) fn system_id(data: BorrowedFd<'_>) -> Result<Option<SystemId>> {
+pub(crate) fn system_id(data: BorrowedFd<'_>) -> Result<Option<SystemId>> {
     let wal = follow(data, NAME).map_err(failed("open", NAME.as_bytes()))?;
     Ok(servers_files(wal.as_fd())?.iter().find_map(|name| {
         WalFile::parse(std::str::from_utf8(name).ok()?, SegmentSize::MIN).ok()?;

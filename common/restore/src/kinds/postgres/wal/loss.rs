@@ -18,7 +18,7 @@ use std::{
 };
 
 /// Who asks for the latest state must not get an older one in silence.
-pub(super) fn refuse_loss(plan: &Plan, way: &Way, to: &RecoverTo) -> Result<(), PostgresError> {
+pub(crate) fn refuse_loss(plan: &Plan, way: &Way, to: &RecoverTo) -> Result<(), PostgresError> {
     streamed::refuse_damaged_tail(to)?;
     let wanted = to.recovery.target == RecoveryTarget::Latest || way.is_open_ended;
     if wanted && !way.diverged.is_empty() {
@@ -52,7 +52,7 @@ fn survey(manifest: &Manifest, way: Option<&Way>) -> WalSurvey {
 }
 
 /// The time of the survey's last commit, unless replay might end before that commit.
-pub(super) fn last_commit_at(
+pub(crate) fn last_commit_at(
     survey: &WalSurvey,
     manifest: &Manifest,
     way: Option<&Way>,
@@ -72,7 +72,7 @@ pub(super) fn last_commit_at(
 }
 
 /// Surveys the very segments that will go into `pg_wal`, before a cluster is given up for them.
-pub(super) fn survey_ahead(
+pub(crate) fn survey_ahead(
     opener: &mut BlobOpener,
     (snapshot, manifest): (&Snapshot, &Manifest),
     way: Option<&Way>,
@@ -106,7 +106,7 @@ pub(super) fn survey_ahead(
 }
 
 /// Refuses WAL whose replay would end early. Only a note where that is accepted, or a standby can get the rest from its primary.
-pub(super) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Option<Note>, PostgresError> {
+pub(crate) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Option<Note>, PostgresError> {
     let Some(error) = survey.wal_break().map(PostgresError::BrokenWal) else {
         return Ok(None);
     };
@@ -126,7 +126,7 @@ pub(super) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Opti
 }
 
 /// Fills a survey from the segments in `pg_wal`.
-pub(super) fn survey_placed(
+pub(crate) fn survey_placed(
     wal: &OwnedFd,
     manifest: &Manifest,
     way: Option<&Way>,

@@ -47,7 +47,7 @@ const PIECE: usize = 256 * 1024;
 const DIRS_MAX: usize = 16;
 
 /// All that a restore puts aside, or has put aside.
-pub(super) struct OldWal {
+pub(crate) struct OldWal {
     /// The one that this restore puts aside, and then those of earlier ones, the newest first.
     dirs: Vec<WalDir>,
     /// Segments that go on where the archive ends, and in which directory each is.
@@ -67,7 +67,7 @@ impl OldWal {
     ///
     /// # Errors
     /// Those of the file system.
-    pub(super) fn look(
+    pub(crate) fn look(
         plan: &Plan,
         backup: &Backup,
         allowed: Option<&AllowedTargets>,
@@ -215,7 +215,7 @@ impl OldWal {
     }
 
     /// Reads the replaced cluster's WAL from where it was put aside.
-    pub(super) fn moved_to(&mut self, aside: OwnedFd) {
+    pub(crate) fn moved_to(&mut self, aside: OwnedFd) {
         if let Some(first) = self.dirs.first_mut() {
             first.dir = aside;
         }
@@ -285,7 +285,7 @@ impl OldWal {
     ///
     /// # Errors
     /// Those of the file system.
-    pub(super) fn copy(&self, segment: Segment, to: BorrowedFd<'_>) -> Result<u64> {
+    pub(crate) fn copy(&self, segment: Segment, to: BorrowedFd<'_>) -> Result<u64> {
         let dir = self.follows.get(&segment).and_then(|at| self.dirs.get(*at));
         dir.map_or(Ok(0), |dir| dir.copy(&segment.to_string(), to))
     }
@@ -294,7 +294,7 @@ impl OldWal {
     ///
     /// # Errors
     /// Those of the file system.
-    pub(super) fn copy_history(&self, timeline: TimelineId, to: BorrowedFd<'_>) -> Result<u64> {
+    pub(crate) fn copy_history(&self, timeline: TimelineId, to: BorrowedFd<'_>) -> Result<u64> {
         let dir = self.dirs.iter().find(|dir| dir.histories.contains_key(&timeline));
         dir.map_or(Ok(0), |dir| dir.copy(&WalFile::History(timeline).to_string(), to))
     }

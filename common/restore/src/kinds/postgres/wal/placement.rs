@@ -18,7 +18,7 @@ use std::{
 };
 
 /// Puts the way's files into `pg_wal`, each under its name only when it is whole. Those that are there stay.
-pub(super) fn place(
+pub(crate) fn place(
     opener: &mut BlobOpener,
     journal: &Journal,
     way: &Way,
@@ -56,7 +56,7 @@ pub(super) fn place(
 
 /// Writes zeros from where on the last segment does not belong to the way, as a promotion does in its copy of it: servers replay
 /// whatever they can read there.
-pub(super) fn cut(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
+pub(crate) fn cut(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
     let LastPart {
         segment,
         until: Some(until),
@@ -85,7 +85,7 @@ pub(super) fn cut(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
 ///
 /// Replay does not need it, but the WAL summarizer (`summarize_wal`) does: without it that fails for ever, and no WAL is removed.
 /// The file is marked as archived, since it is no whole segment.
-pub(super) fn complete_timeline(switch: Switch, size: SegmentSize, wal: BorrowedFd<'_>) -> Result<()> {
+pub(crate) fn complete_timeline(switch: Switch, size: SegmentSize, wal: BorrowedFd<'_>) -> Result<()> {
     let [segment, next] = [switch.left, switch.begun].map(|timeline| size.segment_at(timeline, switch.at));
     let (Ok(mut from), 1..) = (
         open_file(wal, next.to_string().as_bytes()),

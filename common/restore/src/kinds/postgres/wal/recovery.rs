@@ -65,9 +65,9 @@ pub struct Way {
     /// The last segment on it.
     pub reaches: Option<Segment>,
     /// That one, where not all of it belongs to the way.
-    pub(super) part: Option<LastPart>,
+    pub(crate) part: Option<LastPart>,
     /// Timelines whose histories go into `pg_wal` from the cluster that is replaced.
-    pub(super) histories: Vec<TimelineId>,
+    pub(crate) histories: Vec<TimelineId>,
     /// Files of the journal that go into `pg_wal`.
     pub files: Vec<String>,
     /// Their bytes.
@@ -81,19 +81,19 @@ pub struct Way {
     /// Those of them that go on behind a gap or along a newer timeline, and not from another content than is archived.
     pub cut_off: SegmentSet,
     /// Those of them that belong to another past than the archive has, on a timeline that the way has not left.
-    pub(super) diverged: SegmentSet,
+    pub(crate) diverged: SegmentSet,
     /// The target is a time, and no later transaction proves that the archive has all earlier ones.
     pub is_open_ended: bool,
     /// No record that begins behind this position is replayed; none where that is not known.
-    pub(super) until: Option<Lsn>,
+    pub(crate) until: Option<Lsn>,
     /// Replay must get past the records that begin up to this position; none: past all.
-    pub(super) needed_until: Option<Lsn>,
+    pub(crate) needed_until: Option<Lsn>,
     /// Replay includes every commit up to this time, according to a stream.
-    pub(super) complete_at: Option<UnixMillis>,
+    pub(crate) complete_at: Option<UnixMillis>,
     /// Where timelines change on the way.
-    pub(super) switches: Vec<Switch>,
+    pub(crate) switches: Vec<Switch>,
     /// What the operator should know of it.
-    pub(super) notes: Vec<Note>,
+    pub(crate) notes: Vec<Note>,
 }
 
 /// Segments of WAL.
@@ -113,7 +113,7 @@ impl SegmentSet {
         self.0.is_empty()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Segment> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Segment> {
         self.0.iter().copied()
     }
 }
@@ -131,7 +131,7 @@ pub async fn way(to: &RecoverTo, backup: &Backup) -> Result<Way> {
 }
 
 /// Finds the way; on a thread that may wait.
-pub(super) fn find(
+pub(crate) fn find(
     opener: &mut BlobOpener,
     backup: &Backup,
     to: &RecoverTo,

@@ -13,7 +13,7 @@ use holdfast_postgres::{Lsn, SegmentSize, WalSurvey};
 const NO_TARGET: &str = "no recovery target specified";
 
 /// Where the last commit in `pg_wal` begins. To be asked before the server starts, which recycles segments.
-pub(super) fn last_commit(dir: &DataDir, size: SegmentSize) -> Result<Option<Lsn>> {
+pub(crate) fn last_commit(dir: &DataDir, size: SegmentSize) -> Result<Option<Lsn>> {
     let wal = dir.wal()?;
     for segment in replayed(wal.names("")?, size).into_iter().rev() {
         let mut survey = WalSurvey::default();
@@ -28,7 +28,7 @@ pub(super) fn last_commit(dir: &DataDir, size: SegmentSize) -> Result<Option<Lsn
 }
 
 /// Fails if a server ran out of WAL before that commit.
-pub(super) fn check(started: Started, last_commit: Option<Lsn>) -> Result<Started> {
+pub(crate) fn check(started: Started, last_commit: Option<Lsn>) -> Result<Started> {
     match last_commit {
         Some(commit) if started.reason.as_deref() == Some(NO_TARGET) && started.lsn <= commit => {
             Err(PostgresError::EndedEarly {

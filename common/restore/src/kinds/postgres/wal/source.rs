@@ -8,9 +8,9 @@ use std::io::{self, Write};
 
 /// All WAL that a recovery can use, but for the backup's own.
 #[derive(Clone, Copy)]
-pub(super) struct WalSource<'w> {
-    pub(super) journal: &'w Journal,
-    pub(super) old_wal: Option<&'w OldWal>,
+pub(crate) struct WalSource<'w> {
+    pub(crate) journal: &'w Journal,
+    pub(crate) old_wal: Option<&'w OldWal>,
 }
 
 impl WalSource<'_> {

@@ -12,7 +12,7 @@ use holdfast_postgres::{LastPart, Lsn, RecoveryMode, RecoveryTarget, Run, Segmen
 
 impl RecoverTo {
     /// The same recovery, with the streamed segments among the journal's files.
-    pub(super) fn with_streamed_segments(&self, size: SegmentSize) -> Self {
+    pub(crate) fn with_streamed_segments(&self, size: SegmentSize) -> Self {
         Self {
             recovery: self.recovery.clone(),
             journal: self.journal.with_streamed_segments(size),

@@ -60,7 +60,7 @@ pub(super) fn look_through(survey: &mut WalSurvey, segment: Segment, file: io::R
 }
 
 /// Those that lie outside of the data directory, or whose place cannot be read.
-pub(super) fn outside(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespace> {
+pub(crate) fn outside(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespace> {
     survey
         .tablespaces()
         .iter()
@@ -68,7 +68,7 @@ pub(super) fn outside(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespac
 }
 
 /// The locations of tablespaces that are younger than the backup.
-pub(super) struct YoungTablespaces<'y> {
+pub(crate) struct YoungTablespaces<'y> {
     /// With each, whether the cluster that is replaced has its files there.
     locations: Vec<(PathBuf, bool)>,
     allowed: Option<&'y AllowedTargets>,
@@ -76,7 +76,7 @@ pub(super) struct YoungTablespaces<'y> {
 
 impl<'y> YoungTablespaces<'y> {
     /// Refuses WAL that makes a tablespace where something lies that is not this cluster's, or where none may be.
-    pub(super) fn check(plan: &Plan, survey: &WalSurvey, request: &'y Request) -> Result<Self> {
+    pub(crate) fn check(plan: &Plan, survey: &WalSurvey, request: &'y Request) -> Result<Self> {
         let allowed = request.allowed.as_ref();
         let path_of = |made: &MadeTablespace| Some(PathBuf::from(OsStr::from_bytes(made.location.as_ref()?)));
         let data = target_dir::look(&plan.dir, allowed)?;
@@ -122,7 +122,7 @@ impl<'y> YoungTablespaces<'y> {
     }
 
     /// Removes what the replaced cluster has there, in the directory of its version: replay makes all of it anew.
-    pub(super) fn clear(&self, version_dir: &str) -> Result<()> {
+    pub(crate) fn clear(&self, version_dir: &str) -> Result<()> {
         for (place, _) in self.locations.iter().filter(|(_, is_ours)| *is_ours) {
             let dir = locked_data_dir::make(place, self.allowed)?;
             // By the handle, whatever becomes of the path. No link below it is followed.
@@ -141,7 +141,7 @@ impl<'y> YoungTablespaces<'y> {
     }
 
     /// Makes the directories, which servers expect to find.
-    pub(super) fn make(&self, owner: Owner) -> Result<()> {
+    pub(crate) fn make(&self, owner: Owner) -> Result<()> {
         for (place, _) in &self.locations {
             let dir = locked_data_dir::make(place, self.allowed)?;
             let given = owner

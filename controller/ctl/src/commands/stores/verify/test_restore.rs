@@ -22,7 +22,7 @@ struct Started {
     job: JobId,
 }
 
-pub(in crate::commands) async fn run(
+pub(crate) async fn run(
     cluster: &Cluster,
     address: &Address,
     agent: Option<&Name>,
