@@ -336,6 +336,6 @@ async fn run(command: Command) -> Result<()> {
             )
             .await
         }
-        Command::ServeRestore { config } => jobs::restore_process(&config).await,
+        Command::ServeRestore { config } => jobs::restore_process::serve(&config).await,
     }
 }

@@ -1,7 +1,7 @@
 //! Jobs on this agent: offered, accepted, started by the cluster's decision, reported to the end.
 
 pub mod backup;
-pub(crate) mod restore_process;
+pub mod restore_process;
 mod slots;
 
 use crate::{

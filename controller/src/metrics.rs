@@ -15,6 +15,7 @@ use crate::{
     policies::Policies,
     raft::Catalog,
     recovery::drills::standings,
+    scheduling::outlook,
 };
 use holdfast_core::{UnixMillis, limits};
 use holdfast_net::metrics::Metrics;

@@ -11,8 +11,7 @@ use crate::{
 use holdfast_core::ErrorKind;
 use holdfast_net::Fault;
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore::postgres::{StandbyGap, StandbyPosition};
-use postgres::wal;
+use holdfast_restore::postgres::{self, StandbyGap, StandbyPosition};
 use std::time::Duration;
 
 /// A store that was lost with the primary must not delay the promotion for longer.
@@ -125,7 +124,7 @@ async fn compare(context: &JobContext, section: &StandbyConfig) -> Result<Standb
             .unwrap_or_default()
             .max(replica.checkpoint_at),
     };
-    wal::standby_gap(journal, position).await.map_err(explained)
+    postgres::standby_gap(journal, position).await.map_err(explained)
 }
 
 fn finding(why: String, fix: String) -> CheckFinding {

@@ -19,6 +19,11 @@ mod snapshots;
 mod sources;
 mod storage;
 
+pub use groups::inherits_policy;
+pub use members::roster::check_removal;
+pub use policies::TOLD_MAX;
+pub use policies::of_job as policy_of_job;
+pub use storage::{gc::GC_BATCH, rotation::CONCURRENT_ROTATION};
 
 use crate::{
     command::{Actor, Command, Proposal, Reply},

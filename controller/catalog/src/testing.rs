@@ -7,8 +7,17 @@
     reason = "tests fail by panicking"
 )]
 
-use crate::{NewSnapshot, PackRegistration, apply::apply, keys, kv::{CatalogHash, MemoryKv, Txn}, model::{FilesSpec, JobOutcome, JobState, JobWork, Meta, RunStats, TokenRole}, Command, Actor, Reply, Proposal};
-use holdfast_core::{ClusterId, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, VaultId, ErrorKind};
+use crate::{
+    Actor, Command, NewSnapshot, PackRegistration, Proposal, Reply,
+    apply::apply,
+    keys,
+    kv::{CatalogHash, MemoryKv, Txn},
+    model::{FilesSpec, JobOutcome, JobState, JobWork, Meta, PolicyChange, RunStats, TokenRole},
+};
+use holdfast_core::{
+    ClusterId, ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef,
+    VaultId,
+};
 
 pub const VAULT: VaultId = VaultId([1; 16]);
 
@@ -260,4 +269,37 @@ pub fn finish(job: JobId, state: JobState) -> Command {
         attempt: 1,
         outcome: outcome(state),
     }
+}
+
+pub fn put_source(policy: PolicyChange) -> Command {
+    Command::PutSource {
+        source: source(),
+        document: "{}".into(),
+        files: Some(FilesSpec {
+            roots: vec!["/srv".into()],
+            ..FilesSpec::default()
+        }),
+        postgres: None,
+        limits: HostLimits::default(),
+        policy,
+    }
+}
+
+pub fn join(world: &mut World, agent: &str, vault: VaultId) {
+    let auth_hash = [agent.as_bytes()[agent.len() - 1]; 32];
+    world.ok(Command::CreateToken {
+        auth_hash,
+        role: TokenRole::Agent,
+        name: name(agent),
+        vault: Some(vault),
+        wrapped_vault: vec![9],
+        ttl_ms: 1000,
+        replace: false,
+    });
+    world.ok(Command::UseToken {
+        controller: None,
+        auth_hash,
+        name: name(agent),
+        version: "1".into(),
+    });
 }

@@ -13,9 +13,7 @@ use crate::{
         backup::{self, check, group, job, journal, retention, snapshot},
         browse::{self, compare, find},
         cluster::{address, members, site},
-        connect, doctor, get, init, logs, manual, notify, plan, recover,
-        restore::{self},
-        setup, status,
+        connect, doctor, get, init, logs, manual, notify, plan, recover, restore, setup, status,
         stores::{self, gc, takeover, verify},
     },
     context,
@@ -102,7 +100,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Get(args) => get::get(&connect(config_dir).await?, &args).await,
         Command::Describe(args) => get::describe(&connect(config_dir).await?, &args).await,
         Command::Backup(BackupCommand::Create(args)) => {
-            backup::create(&connect(config_dir).await?, &args).await
+            backup::create::create(&connect(config_dir).await?, &args).await
         }
         Command::Backup(BackupCommand::Run {
             group: Some(name),
@@ -121,7 +119,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let wanted = backup::Wanted { source, agent };
             backup::run(&connect(config_dir).await?, &wanted, wait, output.output).await
         }
-        Command::Restore(args) if args.group => group::run(&connect(config_dir).await?, args).await,
+        Command::Restore(args) if args.group => restore::group::run(&connect(config_dir).await?, args).await,
         // What is written wrong is said before anyone is asked.
         Command::Restore(mut args) => {
             let (cluster, address) = locate(config_dir, &args.source).await?;

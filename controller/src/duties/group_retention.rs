@@ -6,6 +6,7 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     policies::Policies,
+    retention::groups::group_retention,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis, count_of};
 use std::{collections::HashMap, time::Duration};

@@ -5,7 +5,10 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     policies::{Compiled, Policies},
-    retention::wal::WalPlan,
+    retention::{
+        retention,
+        wal::{WalPlan, wal},
+    },
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};

@@ -9,7 +9,7 @@ use crate::{
     error::{Error, Result},
     fleet::Fleet,
     policies::Policies,
-    scheduling::{Wait, waits_for_window, who},
+    scheduling::{Wait, outlook, waits_for_window, who},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis, limits};
 use holdfast_policy::{Priority, admit};

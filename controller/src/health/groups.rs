@@ -5,6 +5,7 @@ use crate::{
     catalog::{CatalogView, query::groups::GroupQueries as _},
     error::Result,
     policies::Policies,
+    scheduling::group_outlook,
 };
 use holdfast_core::UnixMillis;
 

@@ -13,7 +13,7 @@ use crate::{
 use holdfast_core::{SourceRef, StreamRange, UnixMillis, count_of, limits};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, Segment, SegmentSize,
-    ServerState, StreamedWal, TimelineHistory, TimelineId,
+    ServerState, StreamedWal, TimelineHistory, TimelineId, recoverable,
 };
 use holdfast_proto::v1;
 use std::collections::HashSet;

@@ -15,7 +15,7 @@ use crate::{
     fleet::queue_of,
     policies::Policies,
     retention::retired,
-    scheduling::{Outlook, Wait, newest_restorable, waits_for_window, who},
+    scheduling::{Outlook, Wait, newest_restorable, outlook, waits_for_window, who},
     scope::Scope,
 };
 use holdfast_core::{UnixMillis, count_of, limits};

@@ -8,7 +8,7 @@ const DAY: u64 = 24 * 3600 * 1000;
 
 fn world() -> World {
     let mut world = World::new();
-    world.ok(super::policies::put_source(PolicyChange::Is(name("standard"))));
+    world.ok(put_source(PolicyChange::Is(name("standard"))));
     world
 }
 

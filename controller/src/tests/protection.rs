@@ -3,16 +3,18 @@
 mod histories;
 
 use super::*;
-use crate::catalog::model::{
-    FileCount, Findings, Now, PolicyChange, PostgresSpec, Snapshot, Source, SourceSpec,
-};
 use crate::{
+    catalog::{
+        kv::Txn,
+        model::{FileCount, Findings, Now, PolicyChange, PostgresSpec, Snapshot, Source, SourceSpec},
+    },
     health::{
         Protection::{self, *},
         protection::{Copies, Evidence},
     },
     policies::Policies,
-    scheduling::waits_for_window,
+    retention::retention,
+    scheduling::{outlook, waits_for_window},
 };
 
 const HOUR: u64 = 3_600_000;
@@ -40,7 +42,7 @@ struct Scene {
 impl Scene {
     fn new(is_database: bool, policy: &str) -> Self {
         let mut world = World::new();
-        members::join(&mut world, "web2", VAULT);
+        join(&mut world, "web2", VAULT);
         let mut scene = Self {
             world,
             is_database,

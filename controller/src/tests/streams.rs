@@ -1,11 +1,18 @@
 //! Journals with streams: their level, their entries, their retention and the deletion of their sources.
 
 use super::*;
-use crate::catalog::{
-    NewFile, NewPage,
-    model::{Journal, JournalMode, Now, Peer, PolicyChange, PostgresSpec, Source, SourceSpec, Streaming},
+use crate::{
+    catalog::{
+        NewFile, NewPage,
+        model::{
+            Journal, JournalMode, Now, Peer, PolicyChange, PostgresSpec, RosterChange, Source, SourceSpec,
+            Streaming,
+        },
+    },
+    policies::Policies,
+    retention::streams::expired_ranges,
+    scheduling::outlook,
 };
-use crate::{policies::Policies, retention::streams::expired_ranges};
 use holdfast_core::{StreamId, StreamPosition, StreamRange};
 
 const DAY: u64 = 24 * 3_600_000;
@@ -67,8 +74,21 @@ fn entry(n: u64) -> String {
     range.entry_name()
 }
 
-impl World {
+/// Operations on the journal of the test source.
+trait StreamWorld {
     /// A world whose source was created by this command, and so has the standard policy.
+    fn with_source(put: Command) -> Self;
+    fn followed(&self) -> Source;
+    fn stream_journal(&self) -> Journal;
+    fn pass_days(&mut self, days: u64);
+    /// Opens the journal, and returns the command that appends one file with new content.
+    fn next_page(&mut self, system_id: u64, file: &str) -> Command;
+    fn append_file(&mut self, system_id: u64, file: &str);
+    /// Applies stream retention once, and returns the names that it deleted.
+    fn expire_ranges(&mut self) -> Vec<String>;
+}
+
+impl StreamWorld for World {
     fn with_source(put: Command) -> Self {
         let mut world = Self::new();
         world.ok(Command::DeleteSource { source: source() });
@@ -89,7 +109,6 @@ impl World {
         self.ok(Command::Tick { free: None });
     }
 
-    /// Opens the journal, and returns the command that appends one file with new content.
     fn next_page(&mut self, system_id: u64, file: &str) -> Command {
         let Reply::Journal {
             session,
@@ -125,7 +144,6 @@ impl World {
         self.ok(append);
     }
 
-    /// Applies stream retention once, and returns the names that it deleted.
     fn expire_ranges(&mut self) -> Vec<String> {
         let policies = Policies::read(&self.kv).unwrap();
         let plan = self.kv.source_plan(&source()).unwrap();

@@ -6,7 +6,7 @@
 
 use super::{collations::Elsewhere, findings::Findings};
 use crate::error::{AgentError, Result};
-use holdfast_restore::postgres::{Network, RunAs};
+use holdfast_restore::postgres::{Network, RunAs, scratch_settings};
 use std::{
     io::{BufRead as _, BufReader, Read},
     path::Path,

@@ -10,7 +10,8 @@ use holdfast_core::count_of;
 use holdfast_fs::open_below;
 use holdfast_proto::v1::{JobResult, TestReport};
 use holdfast_restore::{
-    AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, join_path, restore, shown,
+    AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, join_path, read_back, restore,
+    shown,
 };
 use rustix::fs::{self, AtFlags, FileType, IFlags, Mode, OFlags};
 use std::{

@@ -7,6 +7,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use holdfast_proto::v1::TableRows;
+use holdfast_restore::postgres::scratch_settings;
 use std::{
     path::Path,
     sync::{Arc, atomic::AtomicBool},

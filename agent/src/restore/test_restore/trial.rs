@@ -6,7 +6,8 @@ use super::{
     drill::isolation,
     findings::Findings,
     queries::{Known, Server},
-    scratch::{self, Scratch}, stopped, verdict, wal_tablespaces,
+    scratch::{self, Scratch},
+    stopped, verdict, wal_tablespaces,
 };
 use crate::{
     error::{self, AgentError, Result},
@@ -21,7 +22,7 @@ use holdfast_restore::{
     AllowedTargets, Progress, RestoreError,
     postgres::{
         self as restoring, Backup, DATA, DataDir, Network, PostgresReport, RecoverTo, Request, RunAs, Start,
-        Started, Until,
+        Started, Until, scratch_settings,
     },
 };
 use std::{

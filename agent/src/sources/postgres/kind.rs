@@ -116,7 +116,7 @@ impl Capture for PostgresCapture {
             writer.context.set_phase(Phase::Checkpoint);
         }
         let rows = postgres::rows::estimate(&self.order).await;
-        let Taken { mut outcome, held } = postgres::backup(&self.order, writer).await?;
+        let Taken { mut outcome, held } = postgres::take(&self.order, writer).await?;
         outcome.measures.items = rows.map(|rows| rows.live);
         // After a crash or a failover, a table that was never analysed appears to be empty.
         outcome.measures.items_may_reset =

@@ -20,13 +20,13 @@ mod manifest;
 mod marker;
 mod plan;
 mod saved_config;
-pub mod server;
+mod server;
 mod settings;
 mod summary;
 mod wal;
 
-pub use crate::error::postgres::PostgresError;
 pub(crate) use crate::error::postgres::program_dirs::packaged;
+pub use crate::error::postgres::{PostgresError, space_shortfall::Lack};
 pub use apply::{Note, PostgresReport};
 pub use backup::Backup;
 pub use data_dir::DataDir;
@@ -42,7 +42,7 @@ pub use server::{
     preload::preloaded_extensions,
     programs,
     run_as::{Network, RunAs},
-    start,
+    scratch_settings, start,
 };
 pub use wal::{
     recovery::{NO_ARCHIVE, RecoverTo, SegmentSet, Way, way},

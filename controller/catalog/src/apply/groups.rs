@@ -156,7 +156,7 @@ fn leave<R: Read>(cx: &mut Context<'_, '_, R>, member: &SourceRef) -> Outcome<()
 }
 
 /// Whether a source has no policy of its own, and so takes that of its group.
-pub(crate) fn inherits_policy(view: &impl Queries, name: &SourceRef) -> crate::error::Result<bool> {
+pub fn inherits_policy(view: &impl Queries, name: &SourceRef) -> crate::error::Result<bool> {
     let document = view.source(name)?.map(|source| source.document);
     // Untyped, so that every version reads the same.
     let document: serde_json::Value = serde_json::from_str(&document.unwrap_or_default()).unwrap_or_default();

@@ -24,7 +24,7 @@ const POLICIES_MAX: usize = 1000;
 /// Longest error that is kept with a source, in characters; its job has it whole.
 const ERROR_MAX: usize = 300;
 /// Most things of one entry that people were told of.
-pub(crate) const TOLD_MAX: usize = 1000;
+pub const TOLD_MAX: usize = 1000;
 /// Days of which the free room is kept.
 const ROOM_DAYS: usize = 30;
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -206,7 +206,7 @@ pub(super) fn run<R: Read>(
 }
 
 /// By whose schedule a job was made.
-pub(crate) fn of_job(job: &Job) -> Option<Name> {
+pub fn of_job(job: &Job) -> Option<Name> {
     job.requested_by.strip_prefix(REQUESTED_BY)?.parse().ok()
 }
 

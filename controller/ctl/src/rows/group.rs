@@ -1,6 +1,6 @@
 //! Groups and their runs.
 
-use super::{optional_id, or_dash, text};
+use super::{optional_id, or_dash, source, text};
 use crate::{
     error::{Result, lift_display},
     output::{Row, short_time, time},

@@ -1,6 +1,8 @@
 //! Jobs.
 
-use super::{ClusterReportRow, Stats, TestReportRow, id, limits::LimitsRow, optional_id, or_dash, text};
+use super::{
+    ClusterReportRow, Stats, TestReportRow, id, limits::LimitsRow, optional_id, or_dash, source, text,
+};
 use crate::{
     error::Result,
     output::{Row, short_time, time},

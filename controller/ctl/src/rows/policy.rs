@@ -1,6 +1,6 @@
 //! Policies, the runs that they plan, and what becomes of snapshots by them.
 
-use super::{id, or_dash, text};
+use super::{id, or_dash, source, text};
 use crate::{
     error::{Result, lift_display},
     output::{Row, count_of, short_time, time},

@@ -1,6 +1,6 @@
 //! Sources.
 
-use super::{TestSummaryRow, optional_id, or_dash, text};
+use super::{TestSummaryRow, optional_id, or_dash, source, text};
 use crate::{
     error::Result,
     output::{Row, short_time, time},

@@ -14,8 +14,8 @@ use crate::{
     error::{Error, Result},
     health::Protection,
     policies::Policies,
-    retention::groups::GroupRetention,
-    scheduling::group_obstacle,
+    retention::groups::{GroupRetention, group_retention},
+    scheduling::{group_obstacle, group_outlook},
     scope::visible_page,
     wire::{invalid, wire_ref},
 };

@@ -14,6 +14,8 @@ use crate::{
     duties::why_waits,
     error::{Error, Result},
     policies::{Policies, default_zone},
+    retention::retention,
+    scheduling::outlook,
     scope::visible_page,
     wire::{invalid, wire_ref},
 };

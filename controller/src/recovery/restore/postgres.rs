@@ -11,7 +11,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, limits};
 use holdfast_postgres::{
-    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal,
+    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal, recoverable,
 };
 
 /// The most backups that are tried as the base of a recovery.

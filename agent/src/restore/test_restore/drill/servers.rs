@@ -24,7 +24,7 @@ use holdfast_net::drill_report::NOT_TESTED;
 use holdfast_proto::v1::DrillRestoreWork;
 use holdfast_restore::{
     Progress, Snapshot, dump,
-    postgres::{DataDir, Network},
+    postgres::{DataDir, Network, scratch_settings},
     restorer::{Report, Restorer},
 };
 use serde_json::json;

@@ -22,10 +22,7 @@ use super::{
 };
 use crate::{
     BlobOpener, Layout, OnRemoval, Owners, Renumbered, RestoreError, RestoreOptions, RestoreReport, Result,
-    Snapshot,
-    error::postgres::PostgresError,
-    files::Destination,
-    target_dir,
+    Snapshot, error::postgres::PostgresError, files::Destination, target_dir,
 };
 use holdfast_core::UnixMillis;
 use holdfast_postgres::{ControlFile, MadeTablespace, StandbyLimits, WalSurvey};

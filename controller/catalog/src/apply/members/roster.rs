@@ -324,7 +324,7 @@ fn set_addresses<R: Read>(
 }
 
 /// The member to remove, or why it must stay.
-pub(crate) fn check_removal<'r>(
+pub fn check_removal<'r>(
     roster: &'r Roster,
     name: &Name,
     allow_fewer_copies: bool,

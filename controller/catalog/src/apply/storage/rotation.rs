@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::ErrorKind;
 
 /// The refusal of a step that was prepared for an epoch that is no longer current.
-pub(crate) const CONCURRENT_ROTATION: &str =
+pub const CONCURRENT_ROTATION: &str =
     "another command changed the vault's keys at the same time; see `holdfastctl key status`";
 
 pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &KeyChange) -> Outcome {

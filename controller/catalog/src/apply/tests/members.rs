@@ -4,6 +4,7 @@ use super::*;
 use crate::{
     NewFile, NewPage,
     model::{JournalOutcome, PostgresSpec},
+    testing::join,
 };
 
 const SYSTEM: u64 = 77;
@@ -27,25 +28,6 @@ fn put(members: &[&str]) -> Command {
         limits: HostLimits::default(),
         policy: crate::model::PolicyChange::Keep,
     }
-}
-
-pub(super) fn join(world: &mut World, agent: &str, vault: VaultId) {
-    let auth_hash = [agent.as_bytes()[agent.len() - 1]; 32];
-    world.ok(Command::CreateToken {
-        auth_hash,
-        role: TokenRole::Agent,
-        name: name(agent),
-        vault: Some(vault),
-        wrapped_vault: vec![9],
-        ttl_ms: 1000,
-        replace: false,
-    });
-    world.ok(Command::UseToken {
-        controller: None,
-        auth_hash,
-        name: name(agent),
-        version: "1".into(),
-    });
 }
 
 /// Agents `web1`, `web2` and `web3` of one vault and `away4` of another; the first two serve one source.

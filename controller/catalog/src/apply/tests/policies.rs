@@ -1,24 +1,13 @@
 //! Policies, what they delete, and clocks that are wrong.
 
 use super::*;
-use crate::model::{PolicyChange, SnapshotState};
+use crate::{
+    model::{PolicyChange, SnapshotState},
+    testing::put_source,
+};
 
 const DAY: u64 = 24 * 3600 * 1000;
 const WEEK: u64 = 7 * DAY;
-
-pub(super) fn put_source(policy: PolicyChange) -> Command {
-    Command::PutSource {
-        source: source(),
-        document: "{}".into(),
-        files: Some(FilesSpec {
-            roots: vec!["/srv".into()],
-            ..FilesSpec::default()
-        }),
-        postgres: None,
-        limits: HostLimits::default(),
-        policy,
-    }
-}
 
 fn planned(n: u8, planned: u64) -> Command {
     Command::RunPlanned {

@@ -56,8 +56,8 @@ pub(crate) async fn reset(
         return Ok(());
     }
     message!("{done}");
-    let wanted = backup::Wanted { source, agent: None };
-    backup::run(cluster, &wanted, true, format)
+    let wanted = super::Wanted { source, agent: None };
+    super::run(cluster, &wanted, true, format)
         .await
         .inspect_err(|_| message!("note: the journal was reset, but {next}"))
 }

@@ -65,7 +65,7 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
             source: source.clone(),
             at: At::Snapshot(snapshot),
         };
-        let restoring = Box::pin(restore::run(cluster, address, &mut args));
+        let restoring = Box::pin(super::run(cluster, address, &mut args));
         let (outcome, report) = if is_structured {
             output::capture(restoring).await
         } else {

@@ -6,10 +6,7 @@
 
 use crate::{
     Result,
-    error::postgres::{
-        PostgresError,
-        space_shortfall::Lack,
-    },
+    error::postgres::{PostgresError, space_shortfall::Lack},
     kinds::postgres::files::failed,
 };
 use rustix::{
@@ -156,8 +153,8 @@ fn taken(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> rustix
 
 #[cfg(test)]
 mod tests {
-use crate::error::postgres::space_shortfall::told;
     use super::*;
+    use crate::error::postgres::space_shortfall::told;
 
     fn share(dir: &str, device: u64, comes: u64, replaces: u64) -> Share {
         Share {

@@ -7,7 +7,10 @@ use crate::{
     kinds::postgres::{Backup, Note, RecoverTo},
 };
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis};
-use holdfast_postgres::{Commit, KnownTimeline, Lsn, RecoveryTarget, RivalTimelines, Segment, TargetTimeline, TimelineActivity, TimelineHistory, TimelineId, WalFile, WalSurvey, live_timeline};
+use holdfast_postgres::{
+    Commit, KnownTimeline, Lsn, RecoveryTarget, RivalTimelines, Segment, TargetTimeline, TimelineActivity,
+    TimelineHistory, TimelineId, WalFile, WalSurvey, live_timeline,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Segments at the end of a timeline that are searched for its last commit. The one before them is taken to have one.
