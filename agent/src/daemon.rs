@@ -1,6 +1,6 @@
 //! The running agent: one control stream to whichever controller answers, held open for ever.
 
-mod reach;
+mod reachability;
 mod reload;
 
 use crate::{
@@ -120,7 +120,11 @@ async fn serve(
     notify::ready();
     notify::spawn_watchdog(stop.clone(), || true);
     let (probed, reach) = watch::channel(ReachReport::default());
-    tokio::spawn(reach::monitor(state.addresses.clone(), tls.clone(), probed));
+    tokio::spawn(reachability::monitor(
+        state.addresses.clone(),
+        tls.clone(),
+        probed,
+    ));
     tokio::spawn(keep_certificate_fresh(
         Arc::clone(&state),
         tls.clone(),

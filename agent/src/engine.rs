@@ -25,7 +25,7 @@ use crate::{
 use buffers::Buffers;
 use content::{
     density::Density,
-    linked_files::LinkedFiles,
+    hard_links::LinkedFiles,
     packer::{self, Packer},
     store_chunk::{Seen, Sink},
     stream::PendingStream,
@@ -40,7 +40,7 @@ use holdfast_repo::{Chunker, DirBuilder, Entry, EntryKind, RootTree, VaultKeys};
 use inspect::{
     access_times::AccessTimes,
     attributes::{LongHeld, RootRoom},
-    mapped::Flushed,
+    mapped_writes::Flushed,
 };
 use parking_lot::Mutex;
 use queue::{Queue, Task};

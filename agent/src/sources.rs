@@ -1,6 +1,6 @@
 //! The source kinds that this agent supports. See `docs/design/adding-a-source.md`.
 
-pub(crate) mod above;
+pub(crate) mod ancestors;
 mod command;
 mod files;
 mod git;

@@ -15,8 +15,8 @@ mod one_store;
 mod roots;
 mod segment_order;
 pub mod session;
+pub(crate) mod spools;
 mod streams;
-pub(crate) mod tails;
 mod wire;
 
 pub(crate) use streams::Streams;

@@ -1,7 +1,7 @@
 //! What `/metrics` shows of a controller: of the catalog whenever it is asked, of stores and problems as it was looked last.
 
+mod alerting;
 mod drills;
-mod outlook;
 mod streams;
 
 use crate::{
@@ -110,8 +110,8 @@ impl Gauges {
         if let Some(report) = &*self.report.lock() {
             gauges.extend(of_report(report));
             gauges.extend(of_copies(report));
-            gauges.extend(outlook::of_sources(report, &jobs, now));
-            gauges.extend(outlook::of_space(report));
+            gauges.extend(alerting::of_sources(report, &jobs, now));
+            gauges.extend(alerting::of_space(report));
             gauges.extend(streams::gauges(&report.streams));
         }
         Ok(gauges)

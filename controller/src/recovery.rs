@@ -7,13 +7,13 @@ mod engine;
 pub(crate) mod launch;
 mod notify;
 mod omissions;
-mod order;
-mod outlook;
+mod prediction;
 pub(crate) mod readiness;
 pub(crate) mod recovered;
 pub(crate) mod repetition;
 pub mod restore;
-mod settle;
+mod step_order;
+mod step_outcome;
 
 pub use checks::PlanChecks;
 pub use engine::{advance_runs, advance_runs_with_tails};

@@ -7,13 +7,13 @@
 //! expired. A file that this catalog has never known is not deleted. A damaged file is never presented as complete. See
 //! `docs/design/cluster.md`.
 
-mod cover;
+mod coverage;
 mod file;
 mod state;
 mod tail;
 mod trimming;
 
-pub(crate) use cover::{missing_bytes, segment_range, stored_segment};
+pub(crate) use coverage::{missing_bytes, segment_range, stored_segment};
 pub(crate) use file::Reserve;
 pub(crate) use state::{RANGES_MAX, TailState, Version, encoded_len};
 pub use state::{TailRange, TailSummary};

@@ -2,8 +2,8 @@
 
 mod cutter;
 pub(super) mod density;
+pub(super) mod hard_links;
 mod large_file;
-pub(super) mod linked_files;
 mod old_file;
 pub(super) mod packer;
 pub(super) mod piece;

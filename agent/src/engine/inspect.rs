@@ -3,6 +3,6 @@
 pub(super) mod access_times;
 pub(super) mod attributes;
 pub(super) mod holes;
-pub(super) mod leased;
-pub(super) mod mapped;
-pub(super) mod settled;
+pub(super) mod leased_files;
+pub(super) mod mapped_writes;
+pub(super) mod settled_stat;

@@ -3,7 +3,7 @@
 
 use super::{
     content::{piece::Piece, stream::StreamProducer},
-    inspect::leased::{Leased, LeasedFiles},
+    inspect::leased_files::{Leased, LeasedFiles},
     walk::{directory::Directory, section::Section},
 };
 use holdfast_core::limits::CHUNK_BYTES_QUEUED;

@@ -10,7 +10,7 @@ use super::{
     },
     inspect::{
         attributes::{Found, Handle},
-        settled::Look,
+        settled_stat::Look,
     },
     queue::Task,
     stats::add,

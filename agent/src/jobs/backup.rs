@@ -8,7 +8,7 @@ use crate::{
     job_context::{JobContext, Phase},
     lease::{self, Outage},
     remote::data_client,
-    sources::{self, Capture, SnapshotWriter, SourceKind, above, hooks::Hooks, measures},
+    sources::{self, Capture, SnapshotWriter, SourceKind, ancestors, hooks::Hooks, measures},
 };
 use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, limits};
 use holdfast_net::{Fault, client::Connection, retry::Backoff};
@@ -348,7 +348,7 @@ impl Run<'_> {
         if let (Some(kind), Some(first)) = (&self.labels.kind, sealed.trees.first_mut()) {
             first.entry.tree_attributes().source_kind = Some(kind.clone());
         }
-        above::name_owners(&mut sealed, &outcome.uids, &outcome.gids);
+        ancestors::name_owners(&mut sealed, &outcome.uids, &outcome.gids);
         let mut root = Root { clear, sealed };
         let signer = &self.context.state.signing;
         match root.encode(keys, signer) {

@@ -11,9 +11,9 @@ mod collations;
 pub(crate) mod drill;
 mod files;
 mod findings;
+mod headroom;
 mod queries;
 mod scratch;
-mod strain;
 mod trial;
 mod verdict;
 mod wal_tablespaces;
@@ -79,7 +79,7 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
         ));
     }
     if *is_automatic {
-        strain::check_memory(&opened.snapshot)?;
+        headroom::check_memory(&opened.snapshot)?;
     }
     let backup = Backup::find(&opened.snapshot).await.map_err(error::lift)?;
     let options = replay::replay_options(&opened.snapshot).await?;
@@ -107,7 +107,7 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
             (None, None) => files::run(context, &opened.snapshot, &scratch).await,
         }
     };
-    let outcome = strain::supervise(&scratch, &context.cancel, test).await;
+    let outcome = headroom::supervise(&scratch, &context.cancel, test).await;
     context.set_phase(Phase::Clean);
     tracing::debug!(target: "holdfast::phase", phase = "test-clean");
     let removed = blocking(move || scratch.remove()).await;

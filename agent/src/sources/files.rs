@@ -3,7 +3,7 @@
 mod lost;
 
 use super::{
-    above,
+    ancestors,
     interface::{Capture, SourceKind},
     writer::{Pass, SnapshotWriter, blocking},
 };
@@ -45,7 +45,7 @@ impl Capture for FilesCapture {
             outcome = self.rescan(writer, outcome).await?;
         }
         lost::report(writer.parent_trees(), &mut outcome, stats);
-        above::note(&mut outcome.trees);
+        ancestors::note(&mut outcome.trees);
         Ok(outcome)
     }
 }

@@ -7,12 +7,12 @@
 mod backup;
 mod check;
 pub(super) mod kind;
-mod left_behind;
 mod login;
 mod probe;
 pub(crate) mod rows;
 mod server;
 mod session;
+mod stale_standby;
 mod stream;
 pub mod wal;
 

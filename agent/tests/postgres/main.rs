@@ -9,8 +9,8 @@
 )]
 
 mod backup;
+mod cleanup;
 mod damage;
-mod ending;
 mod full;
 #[allow(dead_code, reason = "shared with the engine's tests, which use all of it")]
 #[path = "../engine/host.rs"]

@@ -2,7 +2,7 @@
 
 use crate::{
     backup::{Backups, runtime},
-    ending::{Meanwhile, is_untouched, wait_until},
+    cleanup::{Meanwhile, is_untouched, wait_until},
     server::Server,
 };
 use holdfast_agent::{

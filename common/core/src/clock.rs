@@ -1,7 +1,7 @@
 //! Time as an input: a monotonic clock that counts suspended time, and the wall clock.
 
 #[cfg(debug_assertions)]
-mod moved;
+mod test_offset;
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -53,7 +53,7 @@ pub fn unix_millis(time: SystemTime) -> UnixMillis {
 )]
 pub fn now() -> SystemTime {
     #[cfg(debug_assertions)]
-    return moved::date(SystemTime::now());
+    return test_offset::date(SystemTime::now());
     #[cfg(not(debug_assertions))]
     SystemTime::now()
 }
@@ -61,7 +61,7 @@ pub fn now() -> SystemTime {
 /// By how much a test moved the clocks.
 fn ahead() -> Duration {
     #[cfg(debug_assertions)]
-    return moved::ahead();
+    return test_offset::ahead();
     #[cfg(not(debug_assertions))]
     Duration::ZERO
 }

@@ -12,9 +12,9 @@
 )]
 
 mod below;
-mod named;
+mod resolved_dir;
 mod trust;
 
 pub use below::{open_below, open_dir_of_same_mount, open_file};
-pub use named::{Named, place_of};
+pub use resolved_dir::{Named, place_of};
 pub use trust::{is_fixed, is_ours, is_ours_alone};

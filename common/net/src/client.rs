@@ -1,10 +1,10 @@
 //! The client side of the wire: connections to whichever controller answers, over TLS 1.3 only.
 
 mod addresses;
+mod connect_error;
 mod generation;
 mod probe;
 mod race;
-mod refusal;
 mod silence;
 
 pub use addresses::{ADDRESSES_MAX, Addresses, ControllerAddresses, merged};
@@ -287,7 +287,7 @@ impl Dialer {
                 self.addresses.answered(&order[at]);
                 Ok((order[at].clone(), stream))
             }
-            Err(failures) => Err(refusal::of_all(order.iter().zip(failures).collect())),
+            Err(failures) => Err(connect_error::of_all(order.iter().zip(failures).collect())),
         }
     }
 
@@ -297,7 +297,7 @@ impl Dialer {
         let dial = async {
             let found = tokio::net::lookup_host(address)
                 .await
-                .map_err(|error| refusal::of_lookup(address, &error))?;
+                .map_err(|error| connect_error::of_lookup(address, &error))?;
             let attempts = found.map(|socket| self.clone().dial_socket(socket)).collect();
             race(attempts)
                 .await
@@ -311,22 +311,27 @@ impl Dialer {
         };
         match tokio::time::timeout(self.timeout, dial).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(refusal::of_silence(self.timeout)),
+            Err(_) => Err(connect_error::of_silence(self.timeout)),
         }
     }
 
     async fn dial_socket(self, socket: SocketAddr) -> Result<TlsStream<ReadAhead<TcpStream>>> {
-        let socket = TcpStream::connect(socket).await.map_err(refusal::of_socket)?;
-        let mut socket = ReadAhead::of(socket).map_err(refusal::of_socket)?;
+        let socket = TcpStream::connect(socket)
+            .await
+            .map_err(connect_error::of_socket)?;
+        let mut socket = ReadAhead::of(socket).map_err(connect_error::of_socket)?;
         if self.is_peer {
-            socket.write_u8(PEER_MARKER).await.map_err(refusal::of_socket)?;
+            socket
+                .write_u8(PEER_MARKER)
+                .await
+                .map_err(connect_error::of_socket)?;
         }
         let name =
             ServerName::try_from(CONTROLLER_DNS_NAME).map_err(NetError::internal("set the server name"))?;
         let connecting = self.tls.connect_with(name, socket, |tls| {
             tls.set_buffer_limit(Some(limits::TLS_BUFFER));
         });
-        let stream = connecting.await.map_err(refusal::of_handshake)?;
+        let stream = connecting.await.map_err(connect_error::of_handshake)?;
         if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
             return Err(NetError::Untrusted("the server does not support HTTP/2".into()));
         }
@@ -386,8 +391,7 @@ impl ResolvesClientCert for Certificate {
 
 #[cfg(test)]
 mod tests {
-use crate::address::with_port;
-    
+    use crate::address::with_port;
 
     #[test]
     fn the_default_port_is_added_where_none_is() {

@@ -1,9 +1,9 @@
 //! The server side of the wire: an accept loop of our own, so that certificates can be replaced and peers cut
 //! off while it runs. TLS 1.3 and HTTP/2 only; a client without a certificate can call nothing but `Join`.
 
+mod anonymous_slots;
 mod connection;
 mod refusal;
-mod strangers;
 
 pub use refusal::refuse;
 
@@ -115,7 +115,7 @@ struct Shared {
     /// Both maps are behind short, synchronous sections; neither lock is held across an await.
     handshakes: Mutex<BTreeMap<u64, CancellationToken>>,
     connections: Mutex<BTreeMap<u64, Live>>,
-    strangers: Arc<strangers::Strangers>,
+    strangers: Arc<anonymous_slots::Strangers>,
 }
 
 struct Live {

@@ -1,7 +1,7 @@
 //! One directory entry: what a snapshot knows about a file, directory, link or device.
 
 pub(crate) mod attributes;
-pub(crate) mod left_out;
+pub(crate) mod exclusions;
 pub(crate) mod tree_attributes;
 
 use crate::{

@@ -35,7 +35,7 @@ pub use chunker::Chunker;
 pub use entry::{
     ChunkRef, Content, Entry, EntryKind, Strategy, Timestamp,
     attributes::{Attributes, HardLink, Xattrs},
-    left_out::LeftOut,
+    exclusions::LeftOut,
     tree_attributes::{DirAbove, TreeAttributes},
 };
 pub use error::RepoError;

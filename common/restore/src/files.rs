@@ -20,8 +20,8 @@ mod listing;
 mod lookup;
 mod metadata;
 mod name_collisions;
-mod parts;
 pub(crate) mod read_back;
+mod selection;
 mod survey;
 mod target;
 mod worker;
@@ -41,11 +41,11 @@ pub(crate) use delete::is_mount;
 pub use delete::on_removal::OnRemoval;
 use dir::Dir;
 pub use metadata::owners::{Owners, Renumbered};
-use metadata::{above::Above, owners::OwnerMap};
+use metadata::{ancestors::Above, owners::OwnerMap};
+use selection::{Part, Place, choose};
 
 use dispatcher::Dispatcher;
 use holdfast_repo::EntryKind;
-use parts::{Part, Place, choose};
 use std::{
     os::fd::AsFd as _,
     path::Path,

@@ -6,7 +6,6 @@ mod disaster;
 mod drill;
 mod dump;
 mod examples;
-mod first_steps;
 mod fleet;
 mod forced;
 mod groups;
@@ -14,34 +13,35 @@ mod keys;
 mod kubernetes;
 mod logs;
 mod members;
+mod monitoring;
 mod plan;
 mod restore;
+mod setup;
 mod site;
 mod snapshots;
 pub(crate) mod stores;
-mod watch;
 
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
 pub(crate) use audit::{AuditArgs, AuditCommand};
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
 pub(crate) use drill::{DrillCommand, ReportFormat};
 pub(crate) use dump::DumpArgs;
-pub(crate) use first_steps::{CreateBackupArgs, SetupArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
 pub(crate) use forced::{ForceArgs, FormerMemberArgs};
 pub(crate) use keys::{KeyArgs, KeyCommand};
 pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
 pub(crate) use logs::{LogFormat, LogsArgs};
 pub(crate) use members::{AddMembersArgs, ClusterCommand, SetAddressArgs};
+pub(crate) use monitoring::{ConsoleArgs, NotifyCommand, StatusArgs};
 pub(crate) use plan::{FollowArgs, PlanCommand, ProtectPlanArgs, RunPlanArgs};
 pub(crate) use restore::{
     Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
     Timeline,
 };
+pub(crate) use setup::{CreateBackupArgs, SetupArgs};
 pub(crate) use site::SiteCommand;
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
 pub(crate) use stores::{ProtectArgs, StoreCommand};
-pub(crate) use watch::{ConsoleArgs, NotifyCommand, StatusArgs};
 
 use crate::{
     cli::{access::RenewArgs, stores::GcArgs},

@@ -25,7 +25,7 @@ use crate::{
         Actor, Command, Queries as _, Reply,
         model::{JobState, SnapshotState, TokenRole},
     },
-    data::tails,
+    data::spools,
     duties::Channels,
     duty::Board,
     error::{Error, Result},
@@ -359,7 +359,7 @@ impl Control {
         let source = self.source_for(&actor, source.as_ref())?;
         let agent = self.agent_for(&actor, &agent)?;
         let view = self.catalog.read().await?;
-        let marks = tails::to_give_up(&view, &*self.fleet, &source, &agent).await?;
+        let marks = spools::to_give_up(&view, &*self.fleet, &source, &agent).await?;
         let command = Command::GiveUpTails { source, agent, marks };
         self.catalog
             .propose(actor, request_id_of(&request_id)?, command)

@@ -4,7 +4,7 @@ use super::{
     Data, access, millis,
     roots::{denied, is_final, is_outdated, missing_to_wire},
     segment_order::{Submitter, Turn},
-    tails, wire,
+    spools, wire,
 };
 use crate::{
     catalog::{
@@ -287,7 +287,7 @@ impl Data {
             });
         }
         // Looked at again after the agents were asked: what they say is gone from there has come here.
-        let tails = tails::ask(&view, &*self.parts.fleet, &source, reader.agent()).await?;
+        let tails = spools::ask(&view, &*self.parts.fleet, &source, reader.agent()).await?;
         let files = find(&self.parts.catalog.read().await?)?;
         Ok(pb::FindJournalResponse {
             files,

@@ -1,6 +1,6 @@
 //! Whether a source's backups have passed a test restore, why not, and whether they exist on more than one disk.
 
-use super::{Concern, DAY_MS, Health, Protection, Report, for_jobs_of_last_day, sites::Storage};
+use super::{Concern, DAY_MS, Health, Protection, Report, for_jobs_of_last_day, replicas::Storage};
 use crate::{
     catalog::{
         CatalogView, Queries as _,

@@ -3,8 +3,9 @@
 use super::{
     Concern, Counts, HOUR_MS, Health, Protection, Report, SourceHealth,
     protection::{Copies, Evidence},
-    reload, roots,
-    sites::Storage,
+    reload,
+    replicas::Storage,
+    roots,
 };
 use crate::{
     catalog::{

@@ -6,10 +6,10 @@
 mod duty;
 mod html;
 mod report;
-mod standing;
+mod status;
 mod target;
 
 pub(crate) use duty::Drills;
 pub(crate) use html::html;
-pub(crate) use standing::{Standing, standings};
+pub(crate) use status::{Standing, standings};
 pub(crate) use target::{Target, new_run};

@@ -4,7 +4,7 @@
 use super::{
     launch,
     notify::{self, ChannelMap},
-    settle,
+    step_outcome,
 };
 use crate::{
     catalog::{
@@ -179,7 +179,7 @@ impl Engine {
             return Ok(Vec::new());
         };
         if jobs.iter().all(|job| job.state.is_over()) {
-            settle::finish(&view, &self.tails, run, index, &jobs)?;
+            step_outcome::finish(&view, &self.tails, run, index, &jobs)?;
             return Ok(Vec::new());
         }
         jobs.retain(|job| !job.state.is_over());

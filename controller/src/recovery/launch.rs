@@ -1,6 +1,6 @@
 //! Turns a step into the jobs that agents execute.
 
-use super::{drill_jobs, outlook};
+use super::{drill_jobs, prediction};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -70,7 +70,7 @@ pub(super) fn start(
         let mut expected = Vec::new();
         for (order, point) in orders.iter().zip(&points) {
             let job = (&order.work, point);
-            expected.extend(outlook::findings(
+            expected.extend(prediction::findings(
                 view,
                 tails,
                 run,

@@ -6,7 +6,7 @@
 use super::{
     launch,
     notify::{self, ChannelMap},
-    omissions, order, outlook, repetition,
+    omissions, prediction, repetition, step_order,
 };
 use crate::{
     catalog::{CatalogView, Queries as _, recovery::RecoveryQueries as _},
@@ -172,7 +172,7 @@ impl Surroundings<'_> {
                     warnings.extend(work.warnings);
                     for (order, point) in work.orders.iter().zip(&work.points) {
                         let (step, job) = ((task, is_required), (&order.work, point));
-                        findings.extend(outlook::findings(
+                        findings.extend(prediction::findings(
                             self.view,
                             &self.tails,
                             run,
@@ -195,7 +195,7 @@ impl Surroundings<'_> {
             );
         }
         if run.kind != RunKind::Real {
-            findings.extend(order::concurrent_overlaps(run));
+            findings.extend(step_order::concurrent_overlaps(run));
             for step in &mut run.steps {
                 step.points = points.remove(&step.task.name).unwrap_or_default();
             }

@@ -5,13 +5,13 @@
 
 mod choice;
 mod postgres;
-mod reach;
 pub(crate) mod redis;
+mod replay_limit;
 #[cfg(test)]
 mod tests;
 mod work;
 
-pub(crate) use reach::{Reach, reach};
+pub(crate) use replay_limit::{Reach, reach};
 
 use crate::{
     catalog::{

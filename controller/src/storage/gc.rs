@@ -11,11 +11,11 @@ mod execute;
 mod forced;
 mod import;
 mod mark;
+mod orphans;
 mod pages;
 mod plan;
 mod reimport;
 mod takeover;
-mod tidy;
 mod unknown;
 mod unreadable;
 

@@ -1,6 +1,6 @@
 //! Trims, checks and deletes this controller's tails. Each member does so by its own catalog.
 
-use super::{StreamTails, cover::Cover, file::TailLog, state::TailRange, tail::Tail};
+use super::{StreamTails, coverage::Cover, file::TailLog, state::TailRange, tail::Tail};
 use crate::{
     blocking::blocking,
     catalog::{

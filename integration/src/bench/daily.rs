@@ -3,10 +3,10 @@
 //! chosen by this.
 
 use super::{
-    ours::Holdfast,
+    holdfast::Holdfast,
     peers::{Step, Tool as _},
-    place::Place,
     run::Plan,
+    work_dirs::Place,
 };
 use crate::dataset::image;
 use std::{fs, path::Path, time::Instant};

@@ -1,6 +1,6 @@
 //! A backup of unchanged Git repositories, compared with `git remote update` on mirrors of them.
 
-use super::{measure, place::Place, run::Plan, source};
+use super::{measure, run::Plan, source, work_dirs::Place};
 use crate::{
     harness::git::{SOURCE, checked_refs, commit, git},
     seed::Rng,

@@ -1,7 +1,7 @@
 //! What a backup costs the server's clients: transactions of pgbench in a second while nothing else runs, and while a backup
 //! does, ours with and without limits beside pgBackRest's.
 
-use super::{measure, pgbackrest::PgBackRest, place::Place, run::Plan};
+use super::{measure, pgbackrest::PgBackRest, run::Plan, work_dirs::Place};
 use crate::{
     harness::{Cluster, Options, Output, Process, Server, archiving},
     wait,

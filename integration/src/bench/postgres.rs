@@ -8,9 +8,9 @@ mod restore;
 use super::{
     measure::{self, Cost, Resident},
     pgbackrest::PgBackRest,
-    place::Place,
     report::{Report, Row},
     run::Plan,
+    work_dirs::Place,
 };
 use crate::harness::{Cluster, Options, Server, archiving};
 use anyhow::Context as _;

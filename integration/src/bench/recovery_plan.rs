@@ -2,10 +2,10 @@
 
 use super::{
     measure,
-    place::{Place, remove},
     report::median,
     run::Plan,
     source::{self, ctl},
+    work_dirs::{Place, remove},
 };
 use crate::{
     dataset::{self, image},

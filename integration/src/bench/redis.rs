@@ -2,9 +2,9 @@
 
 use super::{
     measure,
-    place::Place,
     run::Plan,
     source::{self, ctl},
+    work_dirs::Place,
 };
 use crate::{
     harness::redis::{AGENT, Server},

@@ -4,9 +4,9 @@
 use super::{
     measure::{self, Resident},
     pgbackrest::PgBackRest,
-    place::Place,
     report::{Report, Row},
     run::Plan,
+    work_dirs::Place,
 };
 use crate::{
     harness::{Cluster, Options, Output, Server, archiving, as_server},

@@ -3,12 +3,12 @@
 //! so that a run that is cut short has as many rounds of each.
 
 use super::{
+    data_sets::Data,
+    holdfast::Holdfast,
     measure::{self, Cost},
-    ours::Holdfast,
     peers::{PEERS, Peer, Step, Tool},
-    place::{Place, remove},
     report::{Report, Row},
-    sets::Data,
+    work_dirs::{Place, remove},
 };
 use crate::tree;
 use anyhow::{Context as _, bail};
@@ -123,7 +123,7 @@ fn tools(names: &[String], source: &Path, dir: &Path) -> anyhow::Result<Vec<Box<
     names
         .iter()
         .map(|name| -> anyhow::Result<Box<dyn Tool>> {
-            if let Some(variant) = super::ours::VARIANTS.iter().find(|variant| *variant == name) {
+            if let Some(variant) = super::holdfast::VARIANTS.iter().find(|variant| *variant == name) {
                 return Ok(Box::new(Holdfast::new(source, dir).variant(variant)));
             }
             let Some(name) = PEERS.iter().find(|peer| *peer == name) else {

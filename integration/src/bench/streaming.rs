@@ -1,6 +1,6 @@
 //! pgbench with synchronous WAL streaming to one controller, compared with `pg_receivewal --synchronous`.
 
-use super::{place::Place, run::Plan, source};
+use super::{run::Plan, source, work_dirs::Place};
 use crate::{
     harness::{
         Cluster, Output, Process, Server,

@@ -8,7 +8,7 @@
 )]
 
 use holdfast_integration::bench::{
-    copies, daily, dump, git, load, postgres, recovery_plan, redis, replay, run, streaming,
+    daily, dump, git, load, postgres, recovery_plan, redis, replay, replication, run, streaming,
 };
 use std::{path::PathBuf, time::Duration};
 
@@ -41,7 +41,7 @@ fn main() -> anyhow::Result<()> {
         json: directory("HOLDFAST_BENCH_JSON", "/var/tmp/holdfast-bench.json"),
     };
     if plan.data.iter().any(|name| name == "copies") {
-        return copies::run(&plan);
+        return replication::run(&plan);
     }
     if plan.data.iter().any(|name| name == "daily") {
         return daily::run(&plan);

@@ -2,7 +2,7 @@
 
 use super::{
     binaries::Binaries,
-    ctl::Output,
+    output::Output,
     process::{Process, Trap, dying_with_parent},
 };
 use crate::{tree, wait};

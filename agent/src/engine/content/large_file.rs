@@ -1,7 +1,7 @@
 //! A large file while it is stored: pieces come back from any worker in any order, and become the
 //! segments of the file in theirs.
 
-use super::{linked_files::LinkKey, store_chunk::Sink};
+use super::{hard_links::LinkKey, store_chunk::Sink};
 use crate::{
     engine::{Shared, stats::add, walk::section::Section},
     error::{AgentError, Result},

@@ -3,8 +3,8 @@
 use super::{
     cutter::Cutter,
     density::{Method, Probe},
+    hard_links::{LinkKey, Turn, take},
     large_file::LargeFile,
-    linked_files::{LinkKey, Turn, take},
     old_file::OldFile,
     store_chunk::Sink,
 };
@@ -14,8 +14,8 @@ use crate::{
         inspect::{
             attributes::{Found, Handle},
             holes,
-            leased::leave_for_later,
-            settled::Look,
+            leased_files::leave_for_later,
+            settled_stat::Look,
         },
         stats::add,
         walk::{

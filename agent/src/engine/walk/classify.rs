@@ -4,7 +4,7 @@ use super::{
     directory::{Directory, Slot},
     left_out::{self, entry_of_mount},
     listing::{IS_DIR, KIND_UNKNOWN},
-    old_entries::OldEntries,
+    parent_entries::OldEntries,
     section::Tasks,
 };
 use crate::{

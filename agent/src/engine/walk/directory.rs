@@ -2,8 +2,8 @@
 //! parent's entries, handed out and put together.
 
 use super::{
-    build::{Begun, Build},
     classify::{Classifier, NO_NODE, entry_of, file_kind, pending_dir},
+    dir_assembly::{Begun, Build},
     listing::{Listing, read_names, reusable},
     section::{Section, Tasks},
     staged::{Staged, next_stage},

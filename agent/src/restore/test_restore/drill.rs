@@ -58,7 +58,7 @@ pub(crate) async fn run(
     let (plan, name, job) = (plan_name(&work.plan)?, work.directory.clone(), context.job);
     let scratch = blocking(move || Scratch::make_named(&directory::create(&root, &plan)?, name, job)).await?;
     let restoring = restore_into(context, source, work, &scratch);
-    let mut result = super::strain::supervise(&scratch, &context.cancel, restoring).await;
+    let mut result = super::headroom::supervise(&scratch, &context.cancel, restoring).await;
     let is_exhausted = result
         .as_ref()
         .is_err_and(|error| error.kind() == ErrorKind::NoSpace);

@@ -1,6 +1,6 @@
 //! A test restore of files: all of a snapshot is written into the scratch directory, read back and compared.
 
-use super::{findings::Findings, scratch::Scratch, strain, verdict};
+use super::{findings::Findings, headroom, scratch::Scratch, verdict};
 use crate::{
     error::{AgentError, Result, lift},
     job_context::JobContext,
@@ -115,8 +115,8 @@ pub(super) fn millis_since(began: Instant) -> u64 {
 }
 
 pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> {
-    let need = strain::restored_bytes(snapshot, BLOCK_BYTES).saturating_add(SPARE_BYTES);
-    strain::check_space(need, scratch)
+    let need = headroom::restored_bytes(snapshot, BLOCK_BYTES).saturating_add(SPARE_BYTES);
+    headroom::check_space(need, scratch)
 }
 
 /// Takes from the restored files in a scratch directory what keeps them from being removed: the flags immutable and append-only, and

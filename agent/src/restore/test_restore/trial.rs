@@ -172,7 +172,7 @@ impl Trial<'_> {
             looked.way.as_ref().map_or(0, |way| way.bytes),
             u64::from(self.backup.manifest.wal_segment_size.bytes()),
         );
-        super::strain::check_space(need, self.scratch)?;
+        super::headroom::check_space(need, self.scratch)?;
         tracing::debug!(target: "holdfast::phase", phase = "test-restore");
         self.place(&request, false).await
     }

@@ -1,6 +1,6 @@
 //! The source kind `postgres`: an adapter for [`crate::sources::postgres`].
 
-use super::left_behind;
+use super::stale_standby;
 use crate::{
     engine::Outcome,
     error::Result,
@@ -110,7 +110,7 @@ impl Capture for PostgresCapture {
         // A repeated read starts a new backup and reuses the staging directory.
         drop(self.held.take());
         if let Some(at) = self.server.alone_at {
-            left_behind::refuse(&writer.connections[0], writer.source, at, writer.session.now).await?;
+            stale_standby::refuse(&writer.connections[0], writer.source, at, writer.session.now).await?;
         }
         if !self.order.fast_checkpoint {
             writer.context.set_phase(Phase::Checkpoint);

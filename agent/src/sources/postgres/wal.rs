@@ -11,19 +11,19 @@
 
 mod archive;
 mod archives;
+mod backlog;
 mod caller;
 mod client;
 mod cluster_files;
 mod direct_io;
-mod fetched;
+mod fetcher;
 mod protocol;
-mod queue;
 mod request_slots;
 mod server;
 mod spool;
 mod spool_record;
 mod spool_registration;
-mod spooled;
+mod spooled_file;
 mod streamed;
 mod timeline_end;
 mod tmpfiles;

@@ -4,7 +4,7 @@
 //! comment. The last line is a checksum over all others, so that a copy typed from paper is known to be right. A comment
 //! after it has a short check for each line, which only serves to find a mistake.
 
-mod typed;
+mod parse;
 
 use crate::{
     error::{NetError, Result},
@@ -14,9 +14,9 @@ use crate::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use holdfast_core::{ClusterId, Name};
+use parse::Typed;
 use rustls_pki_types::CertificateDer;
 use std::{fmt, path::Path};
-use typed::Typed;
 use zeroize::Zeroizing;
 
 /// The administrator under whose name commands connect with the kit alone.

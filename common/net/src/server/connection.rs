@@ -1,6 +1,6 @@
 //! One connection from its first byte to its last.
 
-use super::{Live, OPEN_CALLS, PeerAddress, PeerIdentity, Shared, strangers::Place};
+use super::{Live, OPEN_CALLS, PeerAddress, PeerIdentity, Shared, anonymous_slots::Place};
 use crate::{
     identity::{Identity, Role},
     observability::trace,

@@ -6,7 +6,7 @@
 use crate::{
     codec::{Reader, put_bytes, put_varint},
     entry::{
-        left_out::{self, LeftOut},
+        exclusions::{self, LeftOut},
         tree_attributes::TreeAttributes,
     },
     error::{RepoError, malformed},
@@ -189,7 +189,7 @@ impl Attributes {
             return bad("a non-directory has exclusions");
         }
         if self.left_out == Some(LeftOut::Other(0))
-            || !self.excludes.iter().all(|rules| left_out::are_rules(rules))
+            || !self.excludes.iter().all(|rules| exclusions::are_rules(rules))
         {
             return bad("its exclusion list is invalid");
         }
@@ -230,7 +230,7 @@ impl Attributes {
             pairs.push((TAG_LEFT_OUT, value.into()));
         }
         if let Some(rules) = &self.excludes {
-            pairs.push((TAG_EXCLUDES, left_out::encode_rules(rules).into()));
+            pairs.push((TAG_EXCLUDES, exclusions::encode_rules(rules).into()));
         }
         if let Some(more) = &self.of_tree {
             pairs.extend(more.encode_above().map(|value| (TAG_ABOVE, value.into())));
@@ -294,7 +294,7 @@ impl Attributes {
                     return Err(value.bad("a non-directory has exclusions"));
                 }
                 TAG_LEFT_OUT => found.left_out = Some(LeftOut::decode(&mut value)?),
-                TAG_EXCLUDES => found.excludes = Some(left_out::decode_rules(&mut value)?),
+                TAG_EXCLUDES => found.excludes = Some(exclusions::decode_rules(&mut value)?),
                 TAG_ABOVE if is_tree => {
                     found.of_tree.get_or_insert_default().above = TreeAttributes::decode_above(&mut value)?;
                 }

@@ -6,7 +6,7 @@
 //! mounted file system, and a node of the snapshot that cannot be read keeps what is in its place, and all behind.
 //! What the backup left out on purpose stays too.
 
-mod kept;
+mod exclusions;
 pub(super) mod on_removal;
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
         unlocked::{Unlocked, quietly},
     },
     name_collisions::{Twins, ignores_case},
-    parts::{Part, Place},
+    selection::{Part, Place},
     target::Target,
 };
 use crate::{
@@ -33,11 +33,11 @@ use crate::{
     },
     report::ProblemList,
 };
+use exclusions::Kept;
 use holdfast_core::{ChunkId, ErrorKind, limits::DIR_DEPTH_MAX};
 use holdfast_fs::open_dir_of_same_mount;
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_store::is_foreign;
-use kept::Kept;
 use rustix::{
     fs::{self, AtFlags, FileType, StatxAttributes, StatxFlags},
     io::Errno,

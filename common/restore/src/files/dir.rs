@@ -9,7 +9,7 @@ use super::{
         unlocked::Unlocked,
     },
     name_collisions::{Twins, ignores_case},
-    parts::{Part, Place},
+    selection::{Part, Place},
     target::Target,
 };
 use crate::{

@@ -1,6 +1,6 @@
 //! Restores ownership, modes, extended attributes, flags and hard links.
 
-pub(super) mod above;
+pub(super) mod ancestors;
 pub(super) mod attributes;
 pub(super) mod deferred;
 pub(super) mod hard_links;

@@ -1,6 +1,6 @@
 //! The walk before the first write: snapshot, target and store side by side, into a [`Plan`]. It changes nothing.
 
-mod node;
+mod survey_dir;
 
 use super::{
     RestoreOptions,
@@ -10,7 +10,7 @@ use super::{
     lookup::{self, magic},
     metadata::{attributes::Attributes, hard_links::LinkKey, owners::OwnerMap, unlocked::PROTECTING},
     name_collisions::{Twins, ignores_case},
-    parts::{Part, Place},
+    selection::{Part, Place},
 };
 use crate::{
     BlobOpener, RestoreError, RestoreReport, Result,
@@ -27,7 +27,6 @@ use crate::{
 };
 use holdfast_core::{ChunkId, limits::IDS_PER_QUERY};
 use holdfast_repo::{Content, Entry, EntryKind, Segment};
-use node::{Node, is_protected, looks_same};
 use rustix::{
     fs::{self, Access, AtFlags, Stat},
     io::Errno,
@@ -39,6 +38,7 @@ use std::{
     rc::Rc,
     sync::atomic::Ordering::Relaxed,
 };
+use survey_dir::{Node, is_protected, looks_same};
 
 /// What the walk found.
 #[derive(Default)]

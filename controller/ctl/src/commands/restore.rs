@@ -11,10 +11,10 @@ mod kubernetes;
 pub(super) mod on_agent;
 mod owners;
 mod postgres;
+mod postgres_report;
 mod redis;
 mod report;
 pub(super) mod request;
-mod told;
 
 pub(crate) use confirm::this_host;
 pub(crate) use postgres::start as start_server;

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     catalog::{Actor, Command, Queries as _, Reply, model::ClosedJournal, query::ranges::RangeQueries as _},
-    data::{journal::file_to_wire, tails},
+    data::{journal::file_to_wire, spools},
     error::{Error, Result},
     wire::wire_expired,
 };
@@ -24,7 +24,7 @@ impl Control {
         let name = self.source_for(&actor, request.source.as_ref())?;
         let (after, limit) = (after_of(&request.after)?, limit_of(request.limit));
         let tails = match after {
-            None => tails::ask(&self.catalog.read().await?, &*self.fleet, &name, None).await?,
+            None => spools::ask(&self.catalog.read().await?, &*self.fleet, &name, None).await?,
             Some(_) => Vec::new(),
         };
         // Of a moment after the agents answered: what they say is gone from there has come here.

@@ -3,7 +3,7 @@
 
 use super::{
     report,
-    standing::standings,
+    status::standings,
     target::{Target, new_run},
 };
 use crate::{

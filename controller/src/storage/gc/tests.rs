@@ -1,7 +1,7 @@
 //! Tests of garbage collection: what goes, what stays, and what a failure or a crash at any step leaves.
 
-mod beside;
-mod small;
+mod concurrent;
+mod small_packs;
 mod unknown;
 mod unreadable;
 

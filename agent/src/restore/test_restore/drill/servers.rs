@@ -39,17 +39,18 @@ pub(super) async fn redis_restorer(
     notes: &mut Vec<String>,
 ) -> Result<Option<Box<dyn Restorer>>> {
     let programs = sources::check_redis_programs(context, &opened.snapshot, true).await;
-    let start =
-        match programs.and_then(|()| crate::restore::test_restore::strain::check_memory(&opened.snapshot)) {
-            Ok(()) => true,
-            Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoSpace) => {
-                notes.push(format!(
-                    "Redis was not started, so loading was {NOT_TESTED}: {error}"
-                ));
-                false
-            }
-            Err(error) => return Err(error),
-        };
+    let start = match programs
+        .and_then(|()| crate::restore::test_restore::headroom::check_memory(&opened.snapshot))
+    {
+        Ok(()) => true,
+        Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoSpace) => {
+            notes.push(format!(
+                "Redis was not started, so loading was {NOT_TESTED}: {error}"
+            ));
+            false
+        }
+        Err(error) => return Err(error),
+    };
     if start {
         std::os::unix::fs::symlink(Path::new(PRIVATE).join(TARGET), scratch.way().join(SOCKET))
             .map_err(AgentError::io("create a link in", scratch.path()))?;

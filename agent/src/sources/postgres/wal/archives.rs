@@ -2,7 +2,7 @@
 
 use super::{
     archive::{Archive, Spooling, find_source},
-    queue::{Alert, Gauges, Waiting},
+    backlog::{Alert, Gauges, Waiting},
     spool::Spool,
     spool_record::Tail,
 };

@@ -4,7 +4,7 @@ use super::{
     archives::Archives,
     caller,
     cluster_files::ClusterFiles,
-    fetched::{Fetcher, Found, Wanted},
+    fetcher::{Fetcher, Found, Wanted},
     protocol::{Answer, Request, TEXT_MAX, hung_up, pass_over, receive, send},
     request_slots::Places,
     tmpfiles::Blank,

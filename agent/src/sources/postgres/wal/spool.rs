@@ -3,13 +3,13 @@
 //! **Architecture invariants.** A file is in the index only when it, its name and its directory are synced. It leaves only when
 //! the controllers hold it, or into `aside/`, where somebody has to look at it. All of it together stays within its limit.
 
-mod line;
+mod batch_writer;
 
 #[cfg(test)]
 use super::cluster_files::Candidate;
 use super::{
     cluster_files::Stamp,
-    spooled::{self, Spooled, now_millis},
+    spooled_file::{self, Spooled, now_millis},
 };
 use crate::error::{AgentError, Result};
 #[cfg(test)]
@@ -307,7 +307,7 @@ impl Spool {
     /// Reads all of a file that was called damaged, or could not be read; if it is whole it counts again. Blocks.
     ///
     /// # Errors
-    /// Of damage, or `Io`: see [`spooled::is_damage`].
+    /// Of damage, or `Io`: see [`spooled_file::is_damage`].
     pub fn look_again(&self, name: &str, generation: u64) -> Result<()> {
         let spooled = self.read(name)?;
         spooled.check()?;
@@ -470,7 +470,7 @@ fn found(path: &Path, keys: &Arc<VaultKeys>, disk: u64, generation: u64) -> Held
         Ok(spooled) => (Some(spooled.note), false),
         Err(error) => {
             tracing::error!(%error, "cannot read a spooled WAL file");
-            (None, spooled::is_damage(&error))
+            (None, spooled_file::is_damage(&error))
         }
     };
     Held {

@@ -3,7 +3,7 @@
 
 use crate::{
     BlobOpener, Snapshot,
-    files::{Layout, RestoreOptions, dir::open_dir, parts::Part},
+    files::{Layout, RestoreOptions, dir::open_dir, selection::Part},
     path::names,
     report::OwnerInDoubt,
 };

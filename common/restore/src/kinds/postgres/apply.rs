@@ -7,8 +7,9 @@ use super::{
     locked_data_dir::{self, CONTROL_ASIDE, Site},
     marker::{self, Marker, Phase},
     plan::{
-        self, Begin, Plan, confine, inspect, map, moved_parts, own_files, owner,
+        self, Begin, Plan, confine, inspect, moved_parts, owner,
         space::{self, Replaced, SEGMENTS_SPARE},
+        tablespace_map, user_files,
     },
     settings::Settings,
     wal::{
@@ -79,7 +80,7 @@ pub(super) fn run(
         ..request.clone()
     };
     let tablespaces = plan::targets(&backup.manifest, request)?;
-    let map = map::moved(backup.map.as_deref(), &tablespaces)?;
+    let map = tablespace_map::moved(backup.map.as_deref(), &tablespaces)?;
     if let Some(allowed) = &request.allowed {
         confine::check(allowed, &request.dir, &tablespaces, map.as_deref())?;
     }
@@ -294,7 +295,7 @@ impl Work<'_> {
         old_wal: Option<&mut OldWal>,
     ) -> Result<Option<PathBuf>> {
         site.disable(self.plan)?;
-        let kept = own_files::set_aside(opener, self.snapshot, (site.dir(), &self.plan.dir), self.owner)?;
+        let kept = user_files::set_aside(opener, self.snapshot, (site.dir(), &self.plan.dir), self.owner)?;
         self.notes.extend(kept);
         if separate.is_none() && directory::is_link(site.dir()) {
             self.notes.push(Note {
@@ -364,7 +365,7 @@ impl Work<'_> {
             let destination = Destination::handle(&target.dir, handle);
             self.tablespace(opener, target, &destination)?;
         }
-        self.data(opener, &dir, own_files::kept_names(site.dir())?)?;
+        self.data(opener, &dir, user_files::kept_names(site.dir())?)?;
         young.make(owner)
     }
 
@@ -416,7 +417,7 @@ impl Work<'_> {
         }
         let dir = Destination::path(&plan.dir);
         let kept = match target_dir::look(&plan.dir, None)? {
-            Some(there) => own_files::kept_names(there.as_fd())?,
+            Some(there) => user_files::kept_names(there.as_fd())?,
             None => Vec::new(),
         };
         self.data(opener, &dir, kept)?;

@@ -2,14 +2,14 @@
 
 pub(super) mod confine;
 pub(super) mod inspect;
-pub(super) mod map;
 pub(super) mod moved_parts;
-pub(super) mod own_files;
 pub(super) mod owner;
 pub(super) mod owner_view;
 pub(super) mod prerequisites;
 mod shared_links;
 pub(super) mod space;
+pub(super) mod tablespace_map;
+pub(super) mod user_files;
 
 use super::{Manifest, Request, Tablespace, manifest::LOCATION_MAX};
 use crate::error::postgres::PostgresError;

@@ -1,7 +1,7 @@
 //! Selects, checks and places the WAL that a restored cluster replays.
 
+mod available_wal;
 pub(super) mod directory;
-mod known;
 pub(super) mod loss;
 pub(super) mod old_wal;
 pub(super) mod placement;

@@ -9,12 +9,12 @@
     reason = "tests fail by panicking"
 )]
 
-mod kept;
-mod recovered;
+mod data_dir;
+mod recovery;
 mod server;
 
+use data_dir::{check_pages, control_file, everything, kept};
 use holdfast_postgres::{BackupLabel, BackupMethod, Lsn, PAGE_LEN, Place, Segment, TablespaceMap, Treatment};
-use kept::{check_pages, control_file, everything, kept};
 use server::{Server, Session, directory, program, said_by, subdirectory};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -285,7 +285,7 @@ fn base_backup(server: &Server, directory: &Path, location: &Path) -> (BTreeSet<
     (data, everything(&space).into_iter().collect())
 }
 
-fn paths(kept: kept::Kept) -> BTreeSet<PathBuf> {
+fn paths(kept: data_dir::Kept) -> BTreeSet<PathBuf> {
     kept.into_keys().collect()
 }
 
@@ -388,7 +388,7 @@ fn labels_and_maps_of_a_real_backup_are_read() {
          FROM pg_backup_stop(false)",
     );
     let columns: Vec<&str> = row.split('|').collect();
-    let (label_file, map_file) = (recovered::unhex(columns[1]), recovered::unhex(columns[2]));
+    let (label_file, map_file) = (recovery::unhex(columns[1]), recovery::unhex(columns[2]));
 
     let size = control.wal_segment_size;
     let label = BackupLabel::parse(&label_file, size).unwrap();

@@ -1,6 +1,6 @@
 //! The result of a restore as text for the console, with the same messages and outcome as on the command line.
 
-use super::{on_agent, postgres::note_text, report, told};
+use super::{on_agent, postgres::note_text, postgres_report, report};
 use crate::{
     commands::backup::job,
     error::Result,
@@ -40,7 +40,9 @@ impl Description {
         messages.extend(local.notes.iter().map(note_text));
         messages.extend(report::notes(report));
         let outcome = match cluster {
-            Some(cluster) => told::describe(cluster, report.problems.count, is_dry_run, &mut messages),
+            Some(cluster) => {
+                postgres_report::describe(cluster, report.problems.count, is_dry_run, &mut messages)
+            }
             None => report::outcome(&report.problems),
         };
         let summary = report::summary(

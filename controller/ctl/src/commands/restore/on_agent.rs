@@ -1,6 +1,6 @@
 //! `restore --agent`: onto an agent's host, by its agent. No key leaves this machine.
 
-use super::{owners, told};
+use super::{owners, postgres_report};
 use crate::{
     cli::RestoreArgs,
     cluster::Cluster,
@@ -77,14 +77,14 @@ pub(super) fn describe_cluster(
     lines: &mut Vec<String>,
 ) -> Result<()> {
     if !matches!(job.state.as_str(), "succeeded" | "partial") {
-        told::tell_kept(cluster, lines);
+        postgres_report::tell_kept(cluster, lines);
         return job::outcome(job);
     }
     if let (Some(why), 1..) = (&job.error, job.stats.unreadable) {
         lines.push(format!("FAILED {why}"));
     }
     lines.extend(notes(job));
-    let outcome = told::describe(cluster, job.stats.unreadable, false, lines);
+    let outcome = postgres_report::describe(cluster, job.stats.unreadable, false, lines);
     if cluster
         .server
         .as_ref()

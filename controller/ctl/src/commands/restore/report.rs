@@ -1,6 +1,6 @@
 //! What a restore to this machine did, for people and for programs.
 
-use super::{confirm::Origin, owners, told};
+use super::{confirm::Origin, owners, postgres_report};
 use crate::{
     error::{Result, fault},
     output::{self, Format, bytes, count_of},
@@ -189,7 +189,7 @@ pub(super) fn finish(
     }
     crate::report::lines(&notes);
     if let Some(cluster) = &restored.postgres {
-        return told::finish(cluster, restored.problems_count, dry_run);
+        return postgres_report::finish(cluster, restored.problems_count, dry_run);
     }
     outcome
 }

@@ -14,7 +14,7 @@ use crate::{
     sources::postgres::wal::{
         cluster_files::{Candidate, ClusterFiles},
         spool::{Fill, Held, Spool, UNREAD_MAX},
-        spooled::{Spooled, is_damage},
+        spooled_file::{Spooled, is_damage},
     },
 };
 use bytes::Bytes;

@@ -9,9 +9,9 @@ use crate::{
     journal::Session,
     sources::postgres::wal::{
         cluster_files::{Candidate, ClusterFiles},
-        fetched::bring,
+        fetcher::bring,
         spool::nameless,
-        spooled::is_damage,
+        spooled_file::is_damage,
         timeline_end,
     },
 };

@@ -7,8 +7,8 @@ use crate::{
     sources::postgres::{
         Probe,
         wal::{
+            backlog::Waiting,
             cluster_files::{ClusterFiles, Postmaster, Ready},
-            queue::Waiting,
             spool::Fill,
         },
     },

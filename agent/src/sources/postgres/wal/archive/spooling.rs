@@ -9,7 +9,7 @@ use crate::{
     sources::postgres::wal::{
         cluster_files::{Candidate, ClusterFiles},
         spool::{Fill, Held},
-        spooled::is_damage,
+        spooled_file::is_damage,
     },
 };
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::JOURNAL_NAMES_ASKED};

@@ -9,7 +9,7 @@ use crate::{
     journal::{Session, within},
     sources::postgres::wal::{
         cluster_files::ClusterFiles,
-        spooled::is_damage,
+        spooled_file::is_damage,
         streamed::{Streams, lift},
         timeline_end,
     },

@@ -359,7 +359,7 @@ fn what_cannot_be_read_now_counts_again_when_it_can() {
     // Nobody can open what leads to itself, and that says nothing of the file.
     std::os::unix::fs::symlink(&path, &path).unwrap();
     let refused = spool.look_again(ONE, held.generation).unwrap_err();
-    assert!(!spooled::is_damage(&refused), "{refused}");
+    assert!(!spooled_file::is_damage(&refused), "{refused}");
     let at_start = found(&path, &world.sealing.keys, 1, 1);
     assert!(!at_start.is_damaged && at_start.content.is_none());
     for _ in 1..UNREAD_MAX {
@@ -374,7 +374,7 @@ fn what_cannot_be_read_now_counts_again_when_it_can() {
     let again = spool.held(ONE).unwrap();
     assert_eq!((again.is_damaged, again.content), (false, held.content));
     fs::remove_file(&path).unwrap();
-    assert!(spooled::is_damage(
+    assert!(spooled_file::is_damage(
         &spool.look_again(ONE, held.generation).unwrap_err()
     ));
 }

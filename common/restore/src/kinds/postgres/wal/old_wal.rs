@@ -4,12 +4,12 @@
 //! the one that was written to. A recovery to the latest state takes them from there. The directory itself is only read; it goes
 //! aside as it is. So did those of earlier restores over the same cluster, which may have what this one has lost since.
 
-mod sort;
+mod classify;
 mod streamed;
 
-pub(super) use sort::Sorted;
+pub(super) use classify::Sorted;
 
-use super::{directory, known::Known, source::WalSource};
+use super::{available_wal::Known, directory, source::WalSource};
 use crate::{
     AllowedTargets, BlobOpener, RestoreError, Result,
     error::postgres::PostgresError,
@@ -22,6 +22,7 @@ use crate::{
     read::journal::Journal,
     target_dir,
 };
+use classify::{Link, sort};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_fs::open_below;
 use holdfast_postgres::{
@@ -29,7 +30,6 @@ use holdfast_postgres::{
     WalHeader, WalSurvey,
 };
 use rustix::fs::{self, Mode, OFlags};
-use sort::{Link, sort};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,

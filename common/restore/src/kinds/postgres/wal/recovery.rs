@@ -6,7 +6,7 @@
 //! replays.
 
 use super::{
-    known::Known,
+    available_wal::Known,
     old_wal::{self, OldWal, Sorted},
     source::WalSource,
     streamed,

@@ -1,6 +1,6 @@
 //! Fits streamed WAL into the plan of a recovery: how far it leads, and what is missing before its end.
 
-use super::known::Known;
+use super::available_wal::Known;
 use crate::{
     Result, TailState,
     error::postgres::PostgresError,

@@ -1,6 +1,6 @@
 //! Gathers what the archive says of each timeline, for [`live_timeline`] to choose the one that a recovery follows.
 
-use super::{known::Known, source::WalSource};
+use super::{available_wal::Known, source::WalSource};
 use crate::{
     BlobOpener, RestoreError, Result,
     error::postgres::PostgresError,

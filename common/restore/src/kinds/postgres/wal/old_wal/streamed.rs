@@ -1,7 +1,7 @@
 //! Compares the replaced cluster's segments with streamed ones, so that a shorter local copy never hides acknowledged WAL.
 
 use super::{OldWal, PIECE, reading};
-use crate::{BlobOpener, Result, kinds::postgres::wal::known::Known, read::journal::Journal};
+use crate::{BlobOpener, Result, kinds::postgres::wal::available_wal::Known, read::journal::Journal};
 use holdfast_postgres::{Segment, WalFile, WalSurvey};
 use std::{
     collections::BTreeSet,

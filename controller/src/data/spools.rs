@@ -113,8 +113,8 @@ fn judge(has_answered: bool, queue: Option<&Queue>) -> (bool, String) {
 
 #[cfg(test)]
 mod tests {
-use holdfast_proto::v1::QueueReport;
     use super::*;
+    use holdfast_proto::v1::QueueReport;
 
     #[test]
     fn only_an_answer_that_says_empty_closes_a_tail() {

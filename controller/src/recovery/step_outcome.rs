@@ -1,6 +1,6 @@
 //! Derives the outcome of a step from its finished jobs.
 
-use super::{launch, order};
+use super::{launch, step_order};
 use crate::{
     catalog::{
         CatalogView,
@@ -180,7 +180,7 @@ fn record_success(
                 let (mut why, mut fix, mut fails) =
                     (found.why.as_str(), found.fix.as_str(), warned.is_none());
                 if let Some(obstacle) = why.strip_prefix(RestoreStep::OBSTACLE_PREFIX) {
-                    if task.is_some_and(|(task, _)| order::may_be_prepared(run, task, &job.agent)) {
+                    if task.is_some_and(|(task, _)| step_order::may_be_prepared(run, task, &job.agent)) {
                         fix = "the step succeeds only if an earlier step changes that";
                     } else {
                         (why, fix) = obstacle.split_once("; ").unwrap_or((obstacle, ""));

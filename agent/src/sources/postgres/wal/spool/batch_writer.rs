@@ -1,11 +1,11 @@
 //! Several files on their way into a spool: sealed side by side, each synced on its own while others are sealed, and given their
 //! names in their order, as many at a time as are ready behind one sync of the directory.
 
-use super::{Spool, UNFINISHED, room_for, spooled, sync};
+use super::{Spool, UNFINISHED, room_for, spooled_file, sync};
 use crate::{
     error::{AgentError, Result},
     journal::Sealing,
-    sources::postgres::wal::{cluster_files::Candidate, spool::Held, spooled::Note},
+    sources::postgres::wal::{cluster_files::Candidate, spool::Held, spooled_file::Note},
 };
 use parking_lot::Mutex;
 use std::{fs, path::PathBuf, sync::atomic::Ordering};
@@ -121,7 +121,7 @@ impl Line<'_> {
         let from = &self.files[at];
         let number = self.spool.begun.fetch_add(1, Ordering::Relaxed);
         let unfinished = self.spool.dir.join(format!("{}.{number}{UNFINISHED}", from.name));
-        let written = spooled::write(&self.sealing, from, self.system_id, &unfinished);
+        let written = spooled_file::write(&self.sealing, from, self.system_id, &unfinished);
         let note = self.spool.synced(written)?;
         let about = fs::metadata(&unfinished).map_err(AgentError::io("inspect", &unfinished))?;
         Ok(Written {

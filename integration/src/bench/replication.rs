@@ -3,9 +3,9 @@
 
 use super::{
     measure::{self, Resident},
-    place::Place,
     report::{Report, Row},
     run::Plan,
+    work_dirs::Place,
 };
 use crate::{
     harness::{Cluster, ObjectServer, Options, source_document},

@@ -1,8 +1,8 @@
 //! All of it together: a backup by these rules, archived WAL, and a server that recovers from both to a named point.
 
 use crate::{
+    data_dir::{Kept, check_pages, kept},
     fill,
-    kept::{Kept, check_pages, kept},
     server::{Server, directory, give_to_server, said_by, subdirectory, wait_until},
 };
 use holdfast_postgres::{
@@ -138,7 +138,7 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     let last = session.value("SELECT pg_walfile_name(pg_switch_wal())");
     wait_until("the last segment is archived", || archive.join(&last).exists());
     let label_file = unhex(label);
-    let control = crate::kept::control_file(&server.data);
+    let control = crate::data_dir::control_file(&server.data);
     let label = BackupLabel::parse(&label_file, control.wal_segment_size).unwrap();
     assert!(archive.join(label.segment.to_string()).exists());
 

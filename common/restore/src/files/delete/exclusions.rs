@@ -2,7 +2,7 @@
 
 use crate::{
     ExcludeRules,
-    files::parts::Part,
+    files::selection::Part,
     path::{PathLink, names},
     report::ProblemList,
 };

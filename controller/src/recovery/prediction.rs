@@ -34,8 +34,8 @@ pub(super) fn findings(
         _ => None,
     };
     let reach = match recovery {
-        Some(to) if to.target != "immediate" => restore::reach(view, tails, point.snapshot)?,
-        None if restore::redis::replays(work) => restore::reach(view, tails, point.snapshot)?,
+        Some(to) if to.target != "immediate" => restore::replay_limit(view, tails, point.snapshot)?,
+        None if restore::redis::replays(work) => restore::replay_limit(view, tails, point.snapshot)?,
         _ => None,
     };
     let is_prediction = matches!(run.kind, RunKind::Check | RunKind::DryRun);
