@@ -1,4 +1,5 @@
-//! Compiles the wire definitions without a protoc binary, and lists them for the test of what was released.
+//! Compiles the protocol definitions without a `protoc` binary, and lists them for the test of compatibility with
+//! released versions.
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use protox::prost::Message as _;
 use std::{env, error::Error, fs, path::Path};
@@ -25,7 +26,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// A line for each call, field and value of an enumeration, with all that programs of another version rely on.
+/// Returns one line per RPC, field and enum value, with every detail that programs of another version rely on.
 fn listing(set: &FileDescriptorSet) -> Vec<String> {
     let mut lines = Vec::new();
     for file in &set.file {

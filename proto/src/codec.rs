@@ -1,5 +1,7 @@
-//! How messages are put on the wire: by prost, into a buffer that is made as large as the message first. Grown as it
-//! is filled, the buffer of a pack's frame or of a fetch's answer would be copied several times.
+//! A prost codec that reserves the encoded length of each message before encoding it.
+//!
+//! A buffer that grew as it was filled would be copied several times for large messages, such as pack frames and fetch
+//! responses.
 
 use prost::Message;
 use std::marker::PhantomData;
@@ -9,7 +11,7 @@ use tonic::{
 };
 use tonic_prost::ProstDecoder;
 
-/// The codec of all services.
+/// The gRPC codec of all services. It preallocates the buffer for each message.
 #[derive(Debug)]
 pub struct RoomyCodec<T, U>(PhantomData<(T, U)>);
 
@@ -38,7 +40,7 @@ where
     }
 }
 
-/// Encodes messages of one kind.
+/// Encodes messages of type `T`, reserving the full length first.
 #[derive(Debug)]
 pub struct RoomyEncoder<T>(PhantomData<T>);
 

@@ -1,4 +1,4 @@
-//! Messages and services of the wire protocol, generated, and the codec that they travel by.
+//! The generated messages and services of the wire protocol, and their codec.
 
 #![forbid(unsafe_code)]
 
@@ -15,20 +15,20 @@ pub mod v1 {
 
 #[cfg(test)]
 mod tests {
-    /// What the first release spoke. Lines are added with each release, never changed: agents and programs of that
-    /// release go on calling.
+    /// The released protocol. Each release adds lines and never changes any, because agents and programs of earlier
+    /// releases keep making calls.
     const RELEASED: &str = include_str!("../released.txt");
     const WIRE: &str = include_str!(concat!(env!("OUT_DIR"), "/wire.txt"));
 
     #[test]
     fn what_was_released_is_still_spoken() {
-        let gone: Vec<&str> = RELEASED
+        let removed: Vec<&str> = RELEASED
             .lines()
-            .filter(|line| !WIRE.lines().any(|now| now == *line))
+            .filter(|line| !WIRE.lines().any(|current| current == *line))
             .collect();
         assert!(
-            RELEASED.lines().count() > 500 && gone.is_empty(),
-            "gone or changed: {gone:#?}"
+            RELEASED.lines().count() > 500 && removed.is_empty(),
+            "removed or changed: {removed:#?}"
         );
     }
 }
