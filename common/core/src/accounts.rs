@@ -1,5 +1,5 @@
-//! Accounts of a host, as `/etc/passwd` and `/etc/group` list them. Those of remote directories (LDAP and the like) are not
-//! looked up: that could hang a backup.
+//! A host's users and groups, as listed in `/etc/passwd` and `/etc/group`. Directory services such as LDAP are not
+//! queried, because that could hang a backup.
 
 use crate::limits::ACCOUNTS_LEN_MAX;
 use std::{
@@ -9,7 +9,8 @@ use std::{
     path::Path,
 };
 
-/// Names and numbers of users, or of groups. Of several with the same name or number the first counts, as for the system.
+/// The names and numeric IDs of users or of groups. For duplicate names or IDs the first entry wins, as in the system's
+/// own lookup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Accounts {
     numbers: HashMap<Vec<u8>, u32>,
@@ -17,15 +18,15 @@ pub struct Accounts {
 }
 
 impl Accounts {
-    /// Where a host lists its users.
+    /// Path of the host's user list.
     pub const USERS: &'static str = "/etc/passwd";
-    /// Where it lists its groups.
+    /// Path of the host's group list.
     pub const GROUPS: &'static str = "/etc/group";
 
-    /// Those of a file of that form; none where there is no such file.
+    /// Reads a file in `passwd` or `group` format. A missing file yields no accounts.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the file cannot be read.
     pub fn read(path: impl AsRef<Path>) -> io::Result<Self> {
         match File::open(path) {
             Ok(file) => Self::of(file),
@@ -34,27 +35,27 @@ impl Accounts {
         }
     }
 
-    /// Those of an open file.
+    /// Reads the accounts from an open file.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the file cannot be read.
     pub fn of(file: impl Read) -> io::Result<Self> {
         let mut bytes = Vec::new();
         file.take(ACCOUNTS_LEN_MAX as u64).read_to_end(&mut bytes)?;
         if bytes.len() == ACCOUNTS_LEN_MAX {
-            // Half a line could name another number.
+            // Drop the truncated last line, which could yield a wrong ID.
             let end = bytes.iter().rposition(|byte| *byte == b'\n').unwrap_or(0);
             bytes.truncate(end);
         }
         Ok(Self::parse(&bytes))
     }
 
-    /// Those of lines like `NAME:x:NUMBER:…`; others say nothing.
+    /// Parses lines of the form `NAME:x:NUMBER:…`, and ignores other lines.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Self {
         let mut found = Self::default();
         for line in bytes.split(|byte| *byte == b'\n') {
-            // As glibc has it, a line that begins so is a comment.
+            // As in glibc, such a line is a comment.
             if line.starts_with(b"#") {
                 continue;
             }
@@ -73,19 +74,19 @@ impl Accounts {
         found
     }
 
-    /// The number of a name.
+    /// The numeric ID for a name.
     #[must_use]
     pub fn number(&self, name: &[u8]) -> Option<u32> {
         self.numbers.get(name).copied()
     }
 
-    /// The name of a number.
+    /// The name for a numeric ID.
     #[must_use]
     pub fn name(&self, number: u32) -> Option<&[u8]> {
         self.names.get(&number).map(Vec::as_slice)
     }
 
-    /// All numbers, each with its name.
+    /// All numeric IDs with their names.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &[u8])> {
         self.names.iter().map(|(number, name)| (*number, name.as_slice()))
     }

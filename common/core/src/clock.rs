@@ -1,4 +1,4 @@
-//! Time as an input: a monotonic clock that counts suspended time, and the wall clock.
+//! Injectable clocks: a monotonic clock that includes suspended time, and the wall clock.
 
 #[cfg(debug_assertions)]
 mod test_offset;
@@ -11,22 +11,22 @@ use std::{
 /// Milliseconds since 1970-01-01 UTC.
 pub type UnixMillis = u64;
 
-/// A source of time. Leases use [`Clock::boot`]; only people and catalogs see [`Clock::wall`].
+/// A source of time. Leases use [`Clock::boot`]; [`Clock::wall`] is only for display and for the catalog.
 pub trait Clock: Send + Sync {
-    /// Time since boot, suspended time included (CLOCK_BOOTTIME): never steps.
+    /// Time since boot, including suspended time (`CLOCK_BOOTTIME`). It never jumps.
     fn boot(&self) -> Duration;
-    /// Wall-clock time; may step either way.
+    /// Wall-clock time, which may jump in either direction.
     fn wall(&self) -> UnixMillis;
 }
 
-/// The machine's clocks. Everything that has a date is dated by them, and compared with them.
+/// The machine's clocks. All timestamps are taken from them and compared with them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemClock;
 
 impl Clock for SystemClock {
     #[expect(
         clippy::disallowed_methods,
-        reason = "this is the clock that all others should ask"
+        reason = "this is the clock that all other code must use"
     )]
     fn boot(&self) -> Duration {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
@@ -38,18 +38,18 @@ impl Clock for SystemClock {
     }
 }
 
-/// A date as [`Clock::wall`] tells it; 0 for one before 1970.
+/// Converts a time to the unit of [`Clock::wall`]; 0 for a time before 1970.
 #[must_use]
 pub fn unix_millis(time: SystemTime) -> UnixMillis {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     UnixMillis::try_from(since.as_millis()).unwrap_or(UnixMillis::MAX)
 }
 
-/// The wall clock of [`SystemClock`], as certificates and files are dated.
+/// The wall clock of [`SystemClock`] as a `SystemTime`, for the timestamps of certificates and files.
 #[must_use]
 #[expect(
     clippy::disallowed_methods,
-    reason = "this is the clock that all others should ask"
+    reason = "this is the clock that all other code must use"
 )]
 pub fn now() -> SystemTime {
     #[cfg(debug_assertions)]
@@ -58,7 +58,7 @@ pub fn now() -> SystemTime {
     SystemTime::now()
 }
 
-/// By how much a test moved the clocks.
+/// The offset by which a test has advanced the clocks.
 fn ahead() -> Duration {
     #[cfg(debug_assertions)]
     return test_offset::ahead();
@@ -66,7 +66,7 @@ fn ahead() -> Duration {
     Duration::ZERO
 }
 
-/// A clock that moves only when told to, for tests.
+/// A clock for tests that advances only on request.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     boot_millis: AtomicU64,

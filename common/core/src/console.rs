@@ -1,7 +1,8 @@
-//! What programs say to the people who run them.
+//! Console output that never panics.
 //!
-//! Nobody may be listening: a job's log is on a full disk, the terminal was closed, `head` has seen enough. The macros of the
-//! standard library panic then, in the middle of whatever the program does. What goes through here is lost at worst.
+//! Writing can fail: a job's log is on a full disk, the terminal was closed, or `head` has exited. The standard
+//! library's print macros then panic, in the middle of whatever the program is doing. Output written through this
+//! module is at worst lost.
 
 use std::{
     fmt,
@@ -9,7 +10,8 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// Escapes control characters and bidirectional overrides, so that foreign text cannot control a terminal or forge a line.
+/// Escapes control characters and bidirectional overrides, so that untrusted text cannot control a terminal or forge a
+/// line.
 #[must_use]
 pub fn escape(text: &str) -> String {
     escape_except(text, &[])
@@ -34,14 +36,16 @@ fn escape_except(text: &str, kept: &[char]) -> String {
     escaped
 }
 
-/// Writes one line to standard error: [`message!`](crate::message!) without its macro.
+/// Writes one line to standard error. This is the function behind [`message!`](crate::message!).
 pub fn message(text: fmt::Arguments<'_>) {
-    // In one write, so that lines of several threads stay whole.
+    // Use a single write, so that lines from different threads do not interleave.
     let _ = io::stderr().write_all(escape_lines(&format!("{text}\n")).as_bytes());
 }
 
-/// Writes to standard output what a program did or found, as it is. That stands whether it can be read or not, so a disk that is
-/// full is told on standard error, once, and changes nothing else. Not for data that was asked for: without it such a call failed.
+/// Writes a report of what the program did or found to standard output, unescaped. The outcome is valid even if the
+/// report is lost, so a write error such as a full disk only causes one warning on standard error.
+///
+/// Do not use this for requested data, whose loss must fail the command.
 pub fn report(text: &str) {
     static IS_TOLD: AtomicBool = AtomicBool::new(false);
     let mut out = io::stdout().lock();
@@ -55,7 +59,7 @@ pub fn report(text: &str) {
     }
 }
 
-/// Writes one line to standard error, formatted as by `format!`. Where nobody reads it, it is lost, and nothing else happens.
+/// Writes one line to standard error, formatted as by `format!`. Write errors are ignored.
 #[macro_export]
 macro_rules! message {
     ($($text:tt)*) => {

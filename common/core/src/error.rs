@@ -1,57 +1,58 @@
-//! Kinds of error, and the one table that maps them to gRPC codes and exit codes.
+//! Error kinds, and the table that maps them to gRPC status codes and exit codes.
 
 use serde::{Deserialize, Serialize};
 
-/// What went wrong, coarsely: enough to decide what a caller does next.
+/// A coarse classification of errors; enough for a caller to decide what to do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorKind {
-    /// The request itself is wrong; repeating it cannot help.
+    /// The request is invalid; retrying cannot help.
     Invalid,
-    /// The named thing does not exist.
+    /// The requested object does not exist.
     NotFound,
-    /// Something else is in the way (already exists, already running).
+    /// The request conflicts with the current state (already exists, already running).
     Conflict,
-    /// The caller may not do this.
+    /// The caller lacks permission.
     Denied,
-    /// The caller did not show who it is.
+    /// The caller is not authenticated.
     Unauthenticated,
-    /// The session's lease ended or its fence is old; open a new one.
+    /// The session's lease has expired or its fencing token is stale; open a new session.
     Fenced,
-    /// A peer or the network is away for now; try again.
+    /// A peer or the network is temporarily unavailable; retry.
     Unavailable,
-    /// Too few controllers agree; try again when they are back.
+    /// The controllers have no quorum; retry when enough of them are online.
     NoQuorum,
     /// A second person must approve first.
     ApprovalNeeded,
-    /// Stored bytes are not what they should be.
+    /// Stored data is corrupt.
     Corrupt,
-    /// No space left where data must go.
+    /// The destination has no free space.
     NoSpace,
-    /// A bound of `limits` would be passed.
+    /// A limit in `limits` would be exceeded.
     TooLarge,
-    /// It took longer than its deadline.
+    /// The operation exceeded its deadline.
     Timeout,
-    /// Someone asked to stop.
+    /// The operation was cancelled.
     Interrupted,
-    /// Done, but some of it could not be.
+    /// The operation finished, but part of it failed.
     Partial,
-    /// A check ran to its end and found something.
+    /// A check completed and found problems.
     Findings,
-    /// This version cannot do it (newer format, missing feature).
+    /// This version does not support it (newer format, missing feature).
     Unsupported,
-    /// The operating system refused (I/O error, permission on a local file).
+    /// An operating system error (I/O error, permission on a local file).
     Io,
-    /// A defect of ours.
+    /// A bug in Holdfast.
     Internal,
 }
 
-/// An error that knows its kind.
+/// An error that has an `ErrorKind`.
 pub trait HasKind: std::error::Error {
     /// The kind of this error.
     fn kind(&self) -> ErrorKind;
 
-    /// What helps in this very case. The kind alone does not say that: only where something failed is it known why.
+    /// A remedy for this specific error. It cannot be derived from the kind, because only the failing code knows the
+    /// cause.
     fn hint(&self) -> Option<String> {
         None
     }
@@ -82,7 +83,7 @@ const TABLE: &[(ErrorKind, &str, i32, u8)] = &[
 
 impl ErrorKind {
     fn row(self) -> &'static (ErrorKind, &'static str, i32, u8) {
-        // Every kind has a row (tested below); the last row is the safe answer.
+        // Every kind has a row (tested below); the last row is a safe fallback.
         TABLE
             .iter()
             .find(|row| row.0 == self)
@@ -107,13 +108,13 @@ impl ErrorKind {
         self.row().3
     }
 
-    /// The kind of that wire name.
+    /// Parses a wire name.
     #[must_use]
     pub fn from_wire(name: &str) -> Option<Self> {
         TABLE.iter().find(|row| row.1 == name).map(|row| row.0)
     }
 
-    /// The most likely kind for a bare gRPC status code, as sent by something that is not Holdfast.
+    /// The most likely kind for a bare gRPC status code, as sent by a peer other than Holdfast.
     #[must_use]
     pub fn from_grpc_code(code: i32) -> Self {
         TABLE
@@ -122,7 +123,7 @@ impl ErrorKind {
             .map_or(Self::Internal, |row| row.0)
     }
 
-    /// Whether the same call may succeed later without anyone doing anything.
+    /// Whether the same call may succeed later without intervention.
     #[must_use]
     pub fn is_transient(self) -> bool {
         matches!(self, Self::Unavailable | Self::NoQuorum | Self::Timeout)
@@ -156,11 +157,12 @@ mod tests {
                 1
             );
         }
-        // `Internal` is declared last: its discriminant counts the kinds.
+        // `Internal` is declared last, so its discriminant gives the number of kinds.
         assert_eq!(TABLE.len(), ErrorKind::Internal as usize + 1);
     }
 
-    /// Scripts and programs go by these since the first release (commit 10db5cd): new kinds are added, none of these changes.
+    /// Scripts and programs have relied on these values since the first release. Kinds may be added, but none of these
+    /// may change.
     #[test]
     fn released_names_and_codes_stay() {
         let released = "invalid 3 2, not-found 5 10, conflict 6 11, denied 7 12, unauthenticated 16 12, fenced 9 1, \

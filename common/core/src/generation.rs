@@ -1,34 +1,35 @@
-//! Generations of a source's journal: `journal reset` closes one and begins the next.
+//! Generations of a source's journal. `journal reset` closes one generation and starts the next.
 //!
-//! A snapshot recovers only through the WAL of its own generation. Each generation has its own range of sequence numbers for
-//! snapshots and for pages. These numbers are signed with each root, so a store tells generations apart without a catalog.
+//! A snapshot can be recovered only with the WAL of its own generation. Each generation has its own range of sequence
+//! numbers for snapshots and for pages. These numbers are signed with each root, so generations can be distinguished in
+//! a store without a catalog.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Sequence numbers of snapshots in one generation.
+/// The number of snapshot sequence numbers in one generation.
 const SNAPSHOTS: u64 = 1_000_000_000;
-/// Numbers of pages in one generation.
+/// The number of page numbers in one generation.
 const PAGES: u64 = 1_000_000_000_000;
-/// The last generation; its page numbers still fit 64 bits.
+/// The last generation. Its page numbers still fit in 64 bits.
 const LAST: u64 = 1_000_000;
 
-/// How often a journal had been reset when something was stored.
+/// The number of times that a journal had been reset when a snapshot or page was stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(pub u64);
 
 impl Generation {
-    /// Before any reset.
+    /// The generation before any reset.
     pub const FIRST: Self = Self(0);
 
-    /// Of the snapshot with that sequence number.
+    /// The generation of the snapshot with this sequence number.
     #[must_use]
     pub const fn of_snapshot(sequence: u64) -> Self {
         Self(sequence / SNAPSHOTS)
     }
 
-    /// Of the journal page with that number.
+    /// The generation of the journal page with this number.
     #[must_use]
     pub const fn of_page(number: u64) -> Self {
         Self(number / PAGES)
@@ -46,13 +47,13 @@ impl Generation {
         self.0.saturating_mul(PAGES).saturating_add(1)
     }
 
-    /// The next one; none when all are used.
+    /// The next generation, or `None` if all are used.
     #[must_use]
     pub fn next(self) -> Option<Self> {
         (self.0 < LAST).then(|| Self(self.0 + 1))
     }
 
-    /// Whether no reset came before it.
+    /// Whether this is the generation before any reset.
     #[must_use]
     pub fn is_first(&self) -> bool {
         *self == Self::FIRST

@@ -1,4 +1,4 @@
-//! What the jobs of a source may take of the host that they run on.
+//! Limits on the bandwidth, CPU and I/O that a source's jobs may use on their host.
 
 use crate::limits::{CPU_WEIGHT_MAX, IO_PRIORITY_MAX, RATE_MAX, RATE_MIN};
 use serde::{Deserialize, Serialize};
@@ -9,14 +9,14 @@ const NICE_WEIGHTS: [u32; 20] = [
     1024, 820, 655, 526, 423, 335, 272, 215, 172, 137, 110, 87, 70, 56, 45, 36, 29, 23, 18, 15,
 ];
 
-/// Limits of a source; what is absent is not limited.
+/// The resource limits of a source; `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostLimits {
-    /// Bytes of packs sent, or of blobs fetched by a restore, per second.
+    /// Bytes per second of packs uploaded, or of blobs fetched by a restore.
     pub bandwidth: Option<u64>,
     /// Bytes read from files per second.
     pub read_rate: Option<u64>,
-    /// Share of worker threads beside threads of normal priority, which have 100.
+    /// CPU weight of worker threads, relative to 100 for threads of normal priority.
     pub cpu_weight: Option<u32>,
     /// I/O class of worker threads.
     pub io: Option<IoClass>,
@@ -26,16 +26,16 @@ pub struct HostLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum IoClass {
-    /// As its nice value says.
+    /// The priority is derived from the thread's nice value.
     None,
-    /// By turns; 0 is served first, 7 last.
+    /// Round-robin with a priority; 0 is served first, 7 last.
     BestEffort(u32),
-    /// When nobody else wants the disk.
+    /// Served only when no other process needs the disk.
     Idle,
 }
 
 impl IoClass {
-    /// Its name in documents and on the wire.
+    /// The class's name in documents and on the wire.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -45,12 +45,12 @@ impl IoClass {
         }
     }
 
-    /// The class of that name; best-effort without a priority has the kernel's middle one.
+    /// Parses a class name and a priority. Without a priority, `best-effort` gets the kernel's default.
     ///
     /// # Errors
-    /// Says what is wrong, for people.
+    /// A human-readable description of the invalid value.
     pub fn from_parts(class: &str, priority: Option<u32>) -> Result<Option<Self>, String> {
-        /// Of `best-effort` when nothing else is said (linux/ioprio.h, IOPRIO_BE_NORM).
+        /// The default priority of `best-effort` (`IOPRIO_BE_NORM` in linux/ioprio.h).
         const MIDDLE: u32 = 4;
         match (class, priority) {
             ("", None) => Ok(None),
@@ -72,7 +72,7 @@ impl IoClass {
         }
     }
 
-    /// The priority within its class; none where there is but one.
+    /// The priority within the class; `None` if the class has no priorities.
     #[must_use]
     pub fn priority(self) -> Option<u32> {
         match self {
@@ -92,7 +92,7 @@ impl HostLimits {
     /// Checks every value against its bounds.
     ///
     /// # Errors
-    /// Says what is wrong, for people.
+    /// A human-readable description of the invalid value.
     pub fn check(&self) -> Result<(), String> {
         for (name, rate) in [("bandwidth", self.bandwidth), ("read rate", self.read_rate)] {
             match rate {
@@ -121,7 +121,7 @@ impl HostLimits {
     }
 }
 
-/// The nice value, 0 to 19, whose weight is nearest to a share of normal priority's.
+/// The nice value, 0 to 19, that best approximates a CPU weight.
 #[must_use]
 pub fn nice_of_weight(weight: u32) -> i32 {
     let wanted = weight.min(CPU_WEIGHT_MAX) * NICE_WEIGHTS[0] / CPU_WEIGHT_MAX;
@@ -131,7 +131,7 @@ pub fn nice_of_weight(weight: u32) -> i32 {
         .map_or(0, |(nice, _)| nice)
 }
 
-/// What a nice value amounts to, rounded; those below 0 count as normal.
+/// The rounded CPU weight of a nice value. Negative values count as normal priority.
 #[must_use]
 pub fn weight_of_nice(nice: i32) -> u32 {
     let at = usize::try_from(nice).unwrap_or(0).min(NICE_WEIGHTS.len() - 1);

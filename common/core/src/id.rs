@@ -1,9 +1,9 @@
-//! Identifiers, each its own type so that none can stand in for another.
+//! Identifiers. Each has its own type, so that they cannot be mixed up.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::{fmt, str::FromStr};
 
-/// Why a text or byte string is not an id.
+/// Why a text or byte string is not a valid ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a valid {kind}: {reason}")]
 pub struct IdError {
@@ -11,7 +11,7 @@ pub struct IdError {
     reason: String,
 }
 
-/// 32-byte content hashes, shown as 64 hexadecimal digits.
+/// Defines an ID type for 32-byte content hashes, displayed as 64 hexadecimal digits.
 macro_rules! hash_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -83,7 +83,7 @@ macro_rules! hash_id {
     };
 }
 
-/// 16-byte ids that sort by time of creation (ULID), shown in Crockford's base 32.
+/// Defines a 16-byte ID type that sorts by creation time (ULID), displayed in Crockford's base 32.
 macro_rules! time_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -94,7 +94,7 @@ macro_rules! time_id {
             /// Length in bytes.
             pub const LEN: usize = 16;
 
-            /// A new id for the present moment, from the system's random source.
+            /// Generates an ID from the current time and the system's random source.
             #[must_use]
             pub fn generate() -> Self {
                 Self(ulid::Ulid::from_datetime(crate::now()).to_bytes())
@@ -161,39 +161,39 @@ macro_rules! time_id {
 }
 
 hash_id! {
-    /// Names a piece of content of one vault: its keyed hash.
+    /// Identifies a chunk within a vault: the keyed hash of its content.
     ChunkId
 }
 hash_id! {
-    /// Names a pack: the BLAKE3 hash of everything in it before its last 32 bytes.
+    /// Identifies a pack: the BLAKE3 hash of all but its last 32 bytes.
     PackId
 }
 time_id! {
-    /// A cluster of controllers, from `init` to its end.
+    /// Identifies a cluster of controllers, from `init` on for its whole lifetime.
     ClusterId
 }
 time_id! {
-    /// A vault: one domain of keys and deduplication.
+    /// Identifies a vault, the scope of keys and deduplication.
     VaultId
 }
 time_id! {
-    /// A store: one place at a site that holds packs.
+    /// Identifies a store, a directory or bucket that holds packs.
     StoreId
 }
 time_id! {
-    /// A snapshot of a source.
+    /// Identifies a snapshot of a source.
     SnapshotId
 }
 time_id! {
-    /// An agent's run under a lease.
+    /// Identifies a session: an agent's run under a lease.
     SessionId
 }
 time_id! {
-    /// A unit of work that a controller hands out.
+    /// Identifies a job, a unit of work that a controller assigns.
     JobId
 }
 time_id! {
-    /// A client's name for one request, so that a retry acts once.
+    /// Identifies a client's request, so that retries take effect only once.
     RequestId
 }
 

@@ -1,13 +1,14 @@
-//! Sets of very many ids in little memory.
+//! A memory-efficient set for very many chunk IDs.
 
 use crate::ChunkId;
 
-/// Bytes of an id that choose its list.
+/// Number of leading ID bytes that select a list.
 const PREFIX: usize = 2;
-/// A list grows by this part of its length: twice as long would be half empty.
+/// A full list grows by its length divided by this number. Doubling would leave it half empty.
 const GROWTH: usize = 8;
 
-/// A set that keeps `REST` bytes of each id besides the first two, in sorted lists. With 30 it is exact.
+/// A set of IDs, kept in sorted lists that are selected by an ID's first two bytes. It stores the next `REST` bytes of
+/// each ID, so it is exact if `REST` is 30.
 pub struct IdSet<const REST: usize> {
     lists: Vec<Vec<[u8; REST]>>,
     len: usize,
@@ -29,7 +30,7 @@ impl<const REST: usize> IdSet<REST> {
         (usize::from(u16::from_be_bytes([id.0[0], id.0[1]])), rest)
     }
 
-    /// Adds an id; false when it was there.
+    /// Adds an ID. Returns `false` if it was already present.
     pub fn insert(&mut self, id: &ChunkId) -> bool {
         let (list, rest) = Self::split(id);
         let list = &mut self.lists[list];
@@ -44,14 +45,14 @@ impl<const REST: usize> IdSet<REST> {
         true
     }
 
-    /// Whether an id is there.
+    /// Whether the set contains the ID.
     #[must_use]
     pub fn has(&self, id: &ChunkId) -> bool {
         let (list, rest) = Self::split(id);
         self.lists[list].binary_search(&rest).is_ok()
     }
 
-    /// How many there are.
+    /// The number of IDs in the set.
     #[must_use]
     pub fn count(&self) -> usize {
         self.len

@@ -1,4 +1,4 @@
-//! The bottom floor: ids, names, error kinds, limits and clocks that every other crate shares.
+//! The lowest layer: IDs, names, error kinds, limits and clocks that all other crates share.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

@@ -1,54 +1,57 @@
-//! What the allocator does with large buffers that were freed.
+//! Tunes how glibc's allocator treats large freed buffers.
 
 use std::{env, os::unix::process::CommandExt as _, process::Command};
 
-/// The longest block that teaches glibc something (`DEFAULT_MMAP_THRESHOLD_MAX` is 32 MiB), with room for its header.
+/// The largest block that still raises glibc's mmap threshold (`DEFAULT_MMAP_THRESHOLD_MAX` is 32 MiB), less space for
+/// its header.
 const LONGEST: usize = (32 << 20) - (64 << 10);
 
-/// Lets the process keep freed buffers of megabytes for the next ones, up to some tens of MiB a thread, instead of giving each
-/// back to the kernel and having it cleared anew: some percent of a restore's CPU time. For programs that stream; call it
-/// first.
+/// Makes the allocator keep freed multi-megabyte buffers for reuse, up to some tens of MiB per thread. Otherwise each
+/// one is returned to the kernel and zeroed again, which costs a few percent of a restore's CPU time. Programs that
+/// stream data should call this first.
 ///
-/// glibc maps blocks above a threshold one by one, and raises the threshold when one of them is freed (mallopt(3),
-/// `M_MMAP_THRESHOLD`); what it keeps at the end of a heap grows along. So one long block is made, not touched and
-/// freed. Elsewhere this does nothing.
+/// glibc maps each block above a threshold separately, and raises the threshold when such a block is freed (mallopt(3),
+/// `M_MMAP_THRESHOLD`). The amount that it keeps at the end of a heap grows with the threshold. This function therefore
+/// allocates one large block and frees it untouched. With other allocators it has no effect.
 pub fn keep_freed_buffers() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(LONGEST)));
 }
 
-/// glibc's names for the threshold and for the number of heaps (mallopt(3)). Programs of more rights than their callers
-/// ignore them.
+/// glibc's environment variables for the mmap threshold and the number of arenas (mallopt(3)). Programs that run with
+/// more privileges than their caller ignore them.
 const THRESHOLD: &str = "MALLOC_MMAP_THRESHOLD_";
 const HEAPS: &str = "MALLOC_ARENA_MAX";
-/// Blocks from here on are mapped one by one: pieces, packs and read windows, which are megabytes long.
+/// Blocks of at least this size are mapped separately. This covers pieces, packs and read windows, which are megabytes
+/// long.
 const LARGE: &str = "1048576";
-/// Most heaps: more of them are no faster.
+/// Maximum number of arenas; more are no faster.
 const HEAPS_MAX: usize = 8;
-/// Says that the program was started anew already, whatever became of its settings.
+/// The environment variable that marks a process as already re-executed, whether or not its settings took effect.
 const DONE: &str = "HOLDFAST_HEAP";
 
-/// Lets the process give each freed buffer of a megabyte or more back to the kernel: the opposite of [`keep_freed_buffers`],
-/// for programs that run for months beside something more important. Without it glibc takes such blocks from the heaps of
-/// its threads once one of them was freed, where they leave holes that nothing else fits: of an agent that had archived
-/// 64 segments of WAL 180 MiB stayed resident, and 19 MiB with it.
+/// Makes the allocator return every freed buffer of a megabyte or more to the kernel. This is the opposite of
+/// [`keep_freed_buffers`], for programs that run for months next to a more important workload.
 ///
-/// The threshold can only be set from outside, so the program replaces itself, with the same process id. Call it before
-/// anything else is done. If that fails, nothing is lost but memory.
+/// By default, once one such block has been freed, glibc allocates them from the threads' arenas, which then become
+/// fragmented. After archiving 64 WAL segments, an agent had 180 MiB resident without this call and 19 MiB with it.
+///
+/// The threshold can only be set through the environment, so the program re-executes itself with the same process ID.
+/// Call this before anything else. If it fails, the program only uses more memory.
 pub fn give_freed_buffers_back() {
     begin_anew_with(THRESHOLD, LARGE);
 }
 
-/// Lets all threads share as many heaps as there are processors, for programs whose threads come and go. Otherwise glibc
-/// has eight for each processor, and what was freed in one is of no use to the others. The program begins anew as with
-/// [`give_freed_buffers_back`].
+/// Limits the number of arenas to the number of processors, for programs with short-lived threads. By default glibc has
+/// eight per processor, and memory freed in one arena cannot be reused by the others. The program re-executes itself,
+/// as in [`give_freed_buffers_back`].
 pub fn share_heaps() {
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
     begin_anew_with(HEAPS, &processors.clamp(2, HEAPS_MAX).to_string());
 }
 
-/// What a process was told about itself, by systemd or by its own first start. A program that it starts would answer in
-/// its place, and go on with its settings for months: these are removed from that one's environment.
-/// The OTLP headers are removed because they can contain the collector's token.
+/// Environment variables that are meant for this process only, and must be removed for child processes. They are set by
+/// systemd or by the re-execution: a child would answer systemd in place of this process, and keep its allocator
+/// settings for months. The OTLP headers are removed because they can contain the collector's token.
 pub const OWN_ENVIRONMENT: [&str; 8] = [
     "OTEL_EXPORTER_OTLP_HEADERS",
     "OTEL_EXPORTER_OTLP_TRACES_HEADERS",
@@ -67,7 +70,7 @@ fn begin_anew_with(setting: &str, value: &str) {
     let Ok(program) = env::current_exe() else { return };
     let mut args = env::args_os();
     let name = args.next().unwrap_or_default();
-    // Comes back only if it could not be done.
+    // `exec` returns only on failure.
     let _ = Command::new(program)
         .arg0(name)
         .args(args)

@@ -1,34 +1,35 @@
-//! Who may open what these programs make: nobody else, unless it is made for others.
+//! Permissions of the files that Holdfast creates: private by default, and shared only explicitly.
 
 use rustix::fs::{Mode, OFlags};
 use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::Path};
 
-/// From now on new files and directories are this user's alone, unless they are given another mode. Call it before there are
-/// threads: catalogs, keys and caches lie in many files, and some libraries make them by themselves.
+/// Sets the umask so that new files and directories are private to this user, unless they are given another mode. This
+/// covers the many files of catalogs, keys and caches, some of which libraries create. Call it before starting threads.
 pub fn keep_files_private() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// Makes a directory that others need, and those above it that are absent, all with exactly that mode. One that is there stays as
-/// it is.
+/// Creates a directory that other users need, and its missing ancestors, all with exactly `mode`. Existing directories
+/// are left unchanged.
 ///
 /// # Errors
-/// When it cannot be made, or something else has its name.
+/// If the directory cannot be created, or the path exists and is not a directory.
 pub fn make_shared_dir(path: &Path, mode: u32) -> io::Result<()> {
-    let above = path.ancestors().filter(|dir| !dir.as_os_str().is_empty());
-    let absent: Vec<&Path> = above.take_while(|dir| !dir.exists()).collect();
+    let ancestors = path.ancestors().filter(|dir| !dir.as_os_str().is_empty());
+    let absent: Vec<&Path> = ancestors.take_while(|dir| !dir.exists()).collect();
     for dir in absent.into_iter().rev() {
         match fs::DirBuilder::new().mode(mode).create(dir) {
             Ok(()) => {
-                // Through a handle: whoever may write above it could put a link in its place.
+                // Set the mode through a handle: anyone who can write to the parent could replace the directory with a
+                // symlink.
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let made = rustix::fs::open(dir, flags, Mode::empty())?;
-                rustix::fs::fchmod(made, Mode::from_raw_mode(mode))?;
+                let handle = rustix::fs::open(dir, flags, Mode::empty())?;
+                rustix::fs::fchmod(handle, Mode::from_raw_mode(mode))?;
             }
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
         }
     }
-    // Says what is wrong where there is no directory now.
+    // Produces the appropriate error if `path` is still not a directory.
     fs::DirBuilder::new().recursive(true).create(path)
 }

@@ -1,21 +1,21 @@
-//! Names that people give: agents, vaults, sources. Checked once, at the edge.
+//! User-chosen names of agents, vaults and sources. They are validated once, when parsed.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::{fmt, str::FromStr};
 
-/// The longest name in bytes: fits a DNS label, a file name and a column.
+/// Maximum length of a name in bytes. It fits a DNS label, a file name and a table column.
 const MAX_NAME_LEN: usize = 63;
 
-/// Why a text is not a name.
+/// Why a text is not a valid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Not of the form that names have.
+    /// The text has an invalid length or character.
     #[error(
         "{0:?} is not a valid name: use 1 to 63 characters from a-z, 0-9, '-', '_' and '.', starting with a \
          letter or digit"
     )]
     Malformed(String),
-    /// Not `agent/source`.
+    /// The text is not of the form `agent/source`.
     #[error("{0:?} is not a valid source: use AGENT/SOURCE, for example web1/uploads")]
     NotASource(String),
 }
@@ -25,7 +25,7 @@ pub enum NameError {
 pub struct Name(String);
 
 impl Name {
-    /// The text.
+    /// The name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -53,9 +53,9 @@ impl FromStr for Name {
 /// A source's address: `agent/name`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceRef {
-    /// The agent that serves it.
+    /// The agent that backs up the source.
     pub agent: Name,
-    /// Its name on that agent.
+    /// The source's name on that agent.
     pub source: Name,
 }
 
@@ -84,7 +84,7 @@ impl fmt::Display for SourceRef {
     }
 }
 
-/// Text forms for Debug and serde, the same for both types.
+/// Implements `Debug` and the serde traits through a type's text form.
 macro_rules! text_form {
     ($name:ident) => {
         impl fmt::Debug for $name {

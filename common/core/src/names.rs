@@ -1,105 +1,105 @@
-//! File names of a directory in order and in little memory, however many there are.
+//! Sorts the file names of a directory of any size in bounded memory.
 
 use crate::limits::FILE_NAME_MAX;
 use std::cmp::Ordering;
 
-/// What one name costs besides its bytes: where it begins, its length and its tag.
+/// Bytes that a name needs in addition to its text: its offset, its length and its tag.
 const COST: usize = 4 + HEAD;
-/// Before the bytes of each name: its length and its tag.
+/// Length of the header before each name, which holds the name's length and tag.
 const HEAD: usize = 2 + 1;
 
-/// Names with a tag each, sorted by their bytes. When they take more than their room, only the first of them
-/// are kept; the others come when the directory is read again for what lies behind the last one.
+/// A list of names, each with a tag, in byte order. If the names exceed the memory budget, only those that sort first
+/// are kept. The caller then reads the directory again for the names after the last one.
 ///
-/// Memory: 7 bytes a name besides the name itself, and up to twice that while it grows.
+/// Each name takes 7 bytes besides its text. While the list grows, it may use up to twice the memory.
 #[derive(Debug, Default)]
 pub struct Names {
-    /// One name after the other: length, tag, bytes.
+    /// The concatenated entries: length, tag, name.
     bytes: Vec<u8>,
-    /// Where each one begins.
+    /// The offset of each entry in `bytes`.
     starts: Vec<u32>,
     room: usize,
-    /// The last one that was kept when there was no room for all.
+    /// The last name that was kept, if the budget was exceeded.
     cut: Option<Vec<u8>>,
 }
 
 impl Names {
-    /// Begins anew, with room for so many bytes; memory is used again.
-    pub fn begin(&mut self, room: usize) {
+    /// Clears the list and sets its budget in bytes. The allocated memory is reused.
+    pub fn begin(&mut self, budget: usize) {
         self.bytes.clear();
         self.starts.clear();
         self.cut = None;
-        self.room = room.min(u32::MAX as usize / 2);
+        self.room = budget.min(u32::MAX as usize / 2);
     }
 
-    /// Adds a name, in any order. False for one that is too long.
+    /// Adds a name, in any order. Returns `false` if the name is too long.
     pub fn push(&mut self, name: &[u8], tag: u8) -> bool {
         if name.len() > FILE_NAME_MAX {
             return false;
         }
-        if self.cut.as_ref().is_some_and(|cut| name > &cut[..]) {
+        if self.cut.as_ref().is_some_and(|cutoff| name > &cutoff[..]) {
             return true;
         }
         self.append(tag, name);
-        // The first half of the names may be the longer one.
+        // Repeat, because the first half may hold the longer names.
         while self.held() > self.room && self.starts.len() > 1 {
             self.keep_first_half();
         }
         true
     }
 
-    /// Puts all into order, once.
+    /// Sorts the names and removes duplicates. Call this once, after the last `push`.
     pub fn finish(&mut self) {
         self.sort();
-        // A directory that changes while it is read may give a name twice.
+        // A directory that changes while it is read may return a name twice.
         let bytes = &self.bytes;
         self.starts
             .dedup_by(|a, b| name_at(bytes, *a).0 == name_at(bytes, *b).0);
     }
 
-    /// How many there are.
+    /// The number of names.
     #[must_use]
     pub fn len(&self) -> usize {
         self.starts.len()
     }
 
-    /// Whether there are none.
+    /// Whether the list is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.starts.is_empty()
     }
 
-    /// Whether there are more behind the last one.
+    /// Whether names after the last one were dropped.
     #[must_use]
     pub fn is_cut(&self) -> bool {
         self.cut.is_some()
     }
 
-    /// Bytes that they take.
+    /// The number of bytes in use.
     #[must_use]
     pub fn held(&self) -> usize {
         self.bytes.len() + self.starts.len() * size_of::<u32>()
     }
 
-    /// Bytes that are set aside for them, and for those that come next in their place.
+    /// The number of bytes allocated, which later names reuse.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.bytes.capacity() + self.starts.capacity() * size_of::<u32>()
     }
 
-    /// The name at a place in the order, and its tag.
+    /// The name and tag at an index.
     #[must_use]
     pub fn get(&self, at: usize) -> Option<(&[u8], u8)> {
         Some(name_at(&self.bytes, *self.starts.get(at)?))
     }
 
-    /// The last one.
+    /// The last name.
     #[must_use]
     pub fn last(&self) -> Option<&[u8]> {
         self.get(self.len().checked_sub(1)?).map(|(name, _)| name)
     }
 
-    /// Gives back what was set aside and is not used.
+    /// Releases unused capacity.
     pub fn shrink(&mut self) {
         self.bytes.shrink_to_fit();
         self.starts.shrink_to_fit();
@@ -118,8 +118,8 @@ impl Names {
         self.starts.sort_unstable_by(order);
     }
 
-    /// What comes behind the middle is left out from now on, so that this happens but once for each half of
-    /// the room that is filled again.
+    /// Drops the second half of the names, and makes `push` ignore all later names. This is needed only once each time
+    /// half of the budget is filled again.
     fn keep_first_half(&mut self) {
         self.finish();
         let kept = (self.starts.len() / 2).max(1);
@@ -152,12 +152,13 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    /// All names of a directory, read as often as the room demands.
-    fn read_all(listing: &[(Vec<u8>, u8)], room: usize) -> (Vec<(Vec<u8>, u8)>, usize) {
+    /// Reads all names of a directory, in as many passes as the budget requires. Returns the names and the number of
+    /// passes.
+    fn read_all(listing: &[(Vec<u8>, u8)], budget: usize) -> (Vec<(Vec<u8>, u8)>, usize) {
         let (mut all, mut passes) = (Vec::new(), 0);
         let mut names = Names::default();
         loop {
-            names.begin(room);
+            names.begin(budget);
             let after: Option<Vec<u8>> = all.last().map(|(name, _): &(Vec<u8>, u8)| name.clone());
             for (name, tag) in listing {
                 if after.as_ref().is_none_or(|after| name > after) {
@@ -166,7 +167,7 @@ mod tests {
             }
             names.finish();
             passes += 1;
-            assert!(names.held() <= room || names.len() == 1);
+            assert!(names.held() <= budget || names.len() == 1);
             all.extend(
                 (0..names.len())
                     .filter_map(|at| names.get(at))

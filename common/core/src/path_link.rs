@@ -1,8 +1,9 @@
-//! Paths that share their beginnings: a million files do not hold a million copies, nor deep directories those above them.
+//! Paths stored as links to their parents, so that a million files or a deep hierarchy do not hold copies of their
+//! common prefixes.
 
 use std::sync::Arc;
 
-/// A beginning, and the names that lead on from there.
+/// A path, stored as its last name and a shared link to its parent.
 #[derive(Debug, Clone)]
 pub struct PathLink(Arc<Inner>);
 
@@ -10,12 +11,12 @@ pub struct PathLink(Arc<Inner>);
 struct Inner {
     above: Option<PathLink>,
     name: Vec<u8>,
-    /// Bytes of the whole path.
+    /// Length of the full path in bytes.
     len: usize,
 }
 
 impl PathLink {
-    /// A beginning: a whole path, or the empty one, below which paths are relative.
+    /// Starts a chain at `path`. If `path` is empty, the paths below it are relative.
     #[must_use]
     pub fn root(path: &[u8]) -> Self {
         Self(Arc::new(Inner {
@@ -25,7 +26,7 @@ impl PathLink {
         }))
     }
 
-    /// A name below this one.
+    /// A link for the child `name`.
     #[must_use]
     pub fn below(&self, name: &[u8]) -> Self {
         Self(Arc::new(Inner {
@@ -35,13 +36,13 @@ impl PathLink {
         }))
     }
 
-    /// The whole path.
+    /// Builds the full path.
     #[must_use]
     pub fn path(&self) -> Vec<u8> {
         self.with_room(0)
     }
 
-    /// The path of a name below this one.
+    /// Builds the full path of the child `name`.
     #[must_use]
     pub fn path_of(&self, name: &[u8]) -> Vec<u8> {
         let mut path = self.with_room(1 + name.len());
@@ -49,14 +50,14 @@ impl PathLink {
         path
     }
 
-    fn with_room(&self, room: usize) -> Vec<u8> {
+    fn with_room(&self, spare: usize) -> Vec<u8> {
         let mut parts = vec![&self.0.name];
         let mut link = &self.0;
-        while let Some(above) = &link.above {
-            parts.push(&above.0.name);
-            link = &above.0;
+        while let Some(parent) = &link.above {
+            parts.push(&parent.0.name);
+            link = &parent.0;
         }
-        let mut path = Vec::with_capacity(self.0.len + room);
+        let mut path = Vec::with_capacity(self.0.len + spare);
         parts.into_iter().rev().for_each(|name| add(&mut path, name));
         path
     }

@@ -1,4 +1,4 @@
-//! Numbers of bytes, as people write them in configuration files.
+//! Parses and formats byte sizes and rates, as written in configuration files.
 
 use serde::Deserialize;
 
@@ -62,7 +62,7 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Bytes as people read them, in binary units.
+/// Formats a byte count for display, in binary units.
 #[must_use]
 pub fn format_size(count: u64) -> String {
     const UNITS: &[&str] = &["B", "KiB", "MiB", "GiB", "TiB", "PiB"];

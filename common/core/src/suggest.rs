@@ -1,16 +1,17 @@
-//! The word that was meant.
+//! Suggests corrections for misspelt words.
 
-/// A word further away than this is another one.
+/// Maximum edit distance of a suggestion.
 const DISTANCE_MAX: usize = 3;
 
-/// The known word that is nearest to a wrong one, if it is near.
+/// The known word that is nearest to `wrong`, if it is near enough.
 pub fn nearest<'w>(wrong: &str, known: impl IntoIterator<Item = &'w str>) -> Option<&'w str> {
     let known = known.into_iter().map(|known| (distance(wrong, known), known));
     let (distance, known) = known.min()?;
     (distance <= DISTANCE_MAX).then_some(known)
 }
 
-/// The same for the message of a parser, which quotes the wrong word and then those it knows: "unknown field `a`, expected `b`".
+/// Like `nearest`, for a parser message that quotes the wrong word and then the known ones: "unknown field `a`,
+/// expected `b`".
 #[must_use]
 pub fn nearest_in(message: &str) -> Option<&str> {
     let is_unknown = message.contains("unknown field") || message.contains("unknown variant");
@@ -19,7 +20,7 @@ pub fn nearest_in(message: &str) -> Option<&str> {
     nearest(wrong, quoted)
 }
 
-/// Edit distance (Levenshtein), case aside.
+/// Case-insensitive Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
     let (a, b) = (a.to_lowercase(), b.to_lowercase());
     let mut row: Vec<usize> = (0..=b.chars().count()).collect();

@@ -1,43 +1,44 @@
-//! Text files as people save them: in another encoding, with a byte-order mark, through a word processor or a web page.
+//! Decodes user-supplied text files, and diagnoses other encodings, byte-order marks and characters that word
+//! processors or web pages substitute.
 
 use std::borrow::Cow;
 
-/// Most lines that are tried one by one in the search for a misprint: those next to the error.
+/// Maximum number of lines, nearest to the error first, that are tried in the search for a misprint.
 const LINES_TRIED: usize = 16;
 
-/// Why bytes are no text, and what to do about it. Nothing of the content is quoted: it may be secret.
+/// Why bytes are not valid text, and how to fix that. The content is never quoted, because it may be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// Bytes that UTF-8 does not have.
+    /// The bytes are not valid UTF-8.
     #[error(
         "line {line} is not UTF-8: the file was saved in another encoding, such as Windows-1252; save it as UTF-8"
     )]
     NotUtf8 {
-        /// Beginning with 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// Marked as UTF-16, and then is not.
+    /// The file has a UTF-16 byte-order mark, but is not valid UTF-16.
     #[error("line {line} is invalid UTF-16: save the file as UTF-8")]
     NotUtf16 {
-        /// Beginning with 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// UTF-16 or UTF-32 that does not say so, or no text at all.
+    /// The file has NUL bytes: it is unmarked UTF-16, UTF-32 or binary.
     #[error("line {line} contains NUL bytes: the file is binary, UTF-16 or UTF-32; save it as UTF-8")]
     Zeros {
-        /// Beginning with 1.
+        /// The line number, starting at 1.
         line: usize,
     },
 }
 
-/// The text that bytes hold: UTF-8, or UTF-16 with its byte-order mark. Marks are no part of the text, also where files were put
-/// together and one stands at the beginning of a later line.
+/// Decodes UTF-8, or UTF-16 with a byte-order mark. Marks are removed from the start of every line, because files may
+/// have been concatenated.
 ///
 /// # Errors
-/// When they are in another encoding: with the line.
+/// If the bytes are in another encoding. The error gives the line.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     let text = match bytes {
-        // Little-endian UTF-32 begins like UTF-16, and its zeros are found below.
+        // Little-endian UTF-32 starts with the same mark; the check for NUL below rejects it.
         [0xff, 0xfe, rest @ ..] => Cow::Owned(utf16(rest, u16::from_le_bytes)?),
         [0xfe, 0xff, rest @ ..] => Cow::Owned(utf16(rest, u16::from_be_bytes)?),
         _ => Cow::Borrowed(std::str::from_utf8(bytes).map_err(|error| TextError::NotUtf8 {
@@ -54,7 +55,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextError> {
     let (units, rest) = bytes.as_chunks::<2>();
-    // All that it may need at once: a copy that is left behind while it grows could hold a secret.
+    // Allocate the maximum up front, because reallocation could leave a copy of a secret in memory.
     let mut text = String::with_capacity(units.len() * 3);
     for char in char::decode_utf16(units.iter().copied().map(unit)) {
         text.push(char.map_err(|_| TextError::NotUtf16 {
@@ -75,10 +76,10 @@ fn without_marks(text: Cow<'_, str>) -> Cow<'_, str> {
     match text {
         Cow::Borrowed(text) if !text.contains(MARK) => Cow::Borrowed(text),
         text => {
-            let (mut text, mut begins) = (text.into_owned(), true);
+            let (mut text, mut at_line_start) = (text.into_owned(), true);
             text.retain(|char| {
-                let is_mark = begins && char == MARK;
-                begins = is_mark || char == '\n';
+                let is_mark = at_line_start && char == MARK;
+                at_line_start = is_mark || char == '\n';
                 !is_mark
             });
             Cow::Owned(text)
@@ -86,29 +87,29 @@ fn without_marks(text: Cow<'_, str>) -> Cow<'_, str> {
     }
 }
 
-/// The line, beginning with 1, in which what follows these bytes stands.
+/// The number of the line, starting at 1, at the end of the prefix `before`.
 #[must_use]
 pub fn line_at(before: &[u8]) -> usize {
     1 + before.iter().filter(|byte| **byte == b'\n').count()
 }
 
-/// Whether a character is white space, or nothing to look at: none of it belongs to what people copy.
+/// Whether a character is white space or invisible, and thus not part of a value that a user copied.
 #[must_use]
 pub fn is_blank(char: char) -> bool {
     let is_invisible = matches!(char, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
     char.is_whitespace() || char.is_control() || is_invisible
 }
 
-/// A character that a program put in the place of one that was typed.
+/// A typographic character that a program substituted for the one that the user typed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Misprint {
-    /// Beginning with 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// The character.
+    /// The substituted character.
     pub char: char,
-    /// What it is called.
+    /// A description of the character, such as "a dash".
     pub name: &'static str,
-    /// What was typed.
+    /// The text that the user typed.
     pub meant: &'static str,
 }
 
@@ -130,7 +131,8 @@ impl std::fmt::Display for Misprint {
     }
 }
 
-/// What a character is called that word processors, mail and web pages put in the place of another, and of which.
+/// For a character that word processors, mail clients and web pages substitute, returns its description and the text
+/// that it replaces.
 fn mistaken(char: char) -> Option<(&'static str, &'static str)> {
     Some(match char {
         '\u{a0}' | '\u{2007}' | '\u{202f}' => ("a no-break space", " "),
@@ -145,7 +147,7 @@ fn mistaken(char: char) -> Option<(&'static str, &'static str)> {
     })
 }
 
-/// The first character of a text that is not what was typed.
+/// Finds the first substituted character in a text.
 #[must_use]
 pub fn misprint_in(text: &str) -> Option<Misprint> {
     text.char_indices().find_map(|(at, char)| {
@@ -158,47 +160,49 @@ pub fn misprint_in(text: &str) -> Option<Misprint> {
     })
 }
 
-/// The misprint for which a text cannot be read, if it is one: names and comments may have such characters and mean them.
-/// `fails_at` is as for [`guilty_line`].
+/// Finds the misprint that makes a text fail to parse, if that is the cause. Names and comments may contain such
+/// characters on purpose. `fails_at` is as for [`find_faulty_line`].
 pub fn misprint(text: &str, fails_at: impl Fn(&str) -> Option<usize>) -> Option<Misprint> {
-    let typed = |line: &str| {
+    let corrected = |line: &str| {
         misprint_in(line)?;
-        let typed = line.chars().map(|char| match mistaken(char) {
+        let corrected = line.chars().map(|char| match mistaken(char) {
             Some((_, meant)) => meant.to_owned(),
             None => char.to_string(),
         });
-        Some(typed.collect())
+        Some(corrected.collect())
     };
-    let line = guilty_line(text, fails_at, typed)?;
+    let line = guilty_line(text, fails_at, corrected)?;
     let found = misprint_in(text.split('\n').nth(line - 1)?)?;
     Some(Misprint { line, ..found })
 }
 
-/// The line, beginning with 1, for which a text cannot be read, when mending it in some way lets more of the text be read.
-/// `fails_at` tries to read a text, and gives the line of its first error. `mend` gives the mended line where there is anything to mend.
+/// Finds the line, starting at 1, whose repair lets the parser get further in the text.
+///
+/// `fails_at` parses a text and returns the line of its first error. `repair` returns a repaired line, or `None` if
+/// there is nothing to repair.
 pub fn guilty_line(
     text: &str,
     fails_at: impl Fn(&str) -> Option<usize>,
-    mend: impl Fn(&str) -> Option<String>,
+    repair: impl Fn(&str) -> Option<String>,
 ) -> Option<usize> {
-    let first = fails_at(text)?;
+    let error_line = fails_at(text)?;
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
-    let is_guilty = |suspect: usize, mended: &str| {
-        let mended = [&lines[..suspect], &[mended], &lines[suspect + 1..]].concat();
-        fails_at(&mended.concat()).is_none_or(|line| line > first)
+    let is_faulty = |suspect: usize, repaired: &str| {
+        let repaired = [&lines[..suspect], &[repaired], &lines[suspect + 1..]].concat();
+        fails_at(&repaired.concat()).is_none_or(|line| line > error_line)
     };
     let mut suspects: Vec<(usize, String)> = lines
         .iter()
         .enumerate()
-        .filter_map(|(number, line)| Some((number, mend(line)?)))
+        .filter_map(|(number, line)| Some((number, repair(line)?)))
         .collect();
-    // A parser stops at the guilty line or behind it.
-    suspects.sort_by_key(|(number, _)| (*number >= first, number.abs_diff(first)));
+    // A parser stops at or after the faulty line, so try the lines up to the error first.
+    suspects.sort_by_key(|(number, _)| (*number >= error_line, number.abs_diff(error_line)));
     suspects.truncate(LINES_TRIED);
-    let guilty = suspects
+    let faulty = suspects
         .into_iter()
-        .find(|(suspect, mended)| is_guilty(*suspect, mended))?;
-    Some(guilty.0 + 1)
+        .find(|(suspect, repaired)| is_faulty(*suspect, repaired))?;
+    Some(faulty.0 + 1)
 }
 
 #[cfg(test)]
@@ -227,7 +231,7 @@ mod tests {
             decode(&utf16(TEXT, [0xfe, 0xff], u16::to_be_bytes)).unwrap(),
             TEXT
         );
-        // What stands within a line was meant.
+        // A mark within a line is intentional.
         assert_eq!(decode("a\u{feff}b".as_bytes()).unwrap(), "a\u{feff}b");
         assert_eq!(decode(b"").unwrap(), "");
     }
@@ -253,7 +257,7 @@ mod tests {
         );
     }
 
-    /// Reads lines `NAME "TEXT"`.
+    /// A parser for lines of the form `NAME "TEXT"`. Returns the first invalid line.
     fn fails_at(text: &str) -> Option<usize> {
         let is_good = |line: &str| {
             let mut parts = line.split(' ');
@@ -270,7 +274,7 @@ mod tests {
         assert!(found.to_string().contains("no-break space (U+00A0)"), "{found}");
         let found = misprint("a \"x\"\nb “y”\nc \n", fails_at).unwrap();
         assert_eq!((found.line, found.meant), (2, "\""));
-        // Another mistake is not theirs.
+        // An unrelated error is not blamed on a misprint.
         assert_eq!(misprint("a \"x–y\"\nb\n", fails_at), None);
         assert_eq!(misprint("a \"x–y\"\n", fails_at), None);
     }

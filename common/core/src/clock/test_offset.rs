@@ -1,4 +1,5 @@
-//! In builds for tests, a file moves the clocks of all processes that know of it: months pass in a moment.
+//! A clock offset for tests, in debug builds only. A shared file advances the clocks of all processes that use it, so
+//! that months can pass instantly.
 
 use std::{
     env, fs,
@@ -7,15 +8,16 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// Names the file, which is replaced as a whole. It holds the seconds by which all clocks are ahead; then, if wanted, the id of a
-/// process and the seconds by which the date alone of that process is wrong.
+/// The environment variable that names the offset file, which is replaced atomically. The file holds the seconds by
+/// which all clocks are ahead. Optionally, a process ID follows, and the seconds by which only that process's wall
+/// clock is off.
 const FILE: &str = "HOLDFAST_TEST_CLOCK";
 
 pub(super) fn ahead() -> Duration {
     read().0
 }
 
-/// The date that this process sees.
+/// The wall-clock time that this process sees.
 pub(super) fn date(real: SystemTime) -> SystemTime {
     let (ahead, step) = read();
     let by = Duration::from_secs(step.unsigned_abs());
@@ -39,9 +41,9 @@ fn read() -> (Duration, i64) {
             .and_then(|word| word.parse::<i64>().ok())
             .unwrap_or(0)
     });
-    let is_meant = process == i64::from(std::process::id());
+    let is_this_process = process == i64::from(std::process::id());
     (
         Duration::from_secs(ahead.unsigned_abs()),
-        if is_meant { step } else { 0 },
+        if is_this_process { step } else { 0 },
     )
 }
