@@ -1,8 +1,8 @@
-//! Opens what lies below a directory: through no link, and never outside of it.
+//! Opens paths below a directory without following symlinks or leaving the directory.
 //!
-//! `openat2` does that in one call. Kernels before 5.6 lack it, and filters of system calls forbid it (that of systemd's
-//! `RestrictSUIDSGID=`, those of older containers). Then each name is opened in the directory before it, through no link
-//! either: the same promise for more calls.
+//! `openat2` does that in one call, but kernels before 5.6 lack it, and some system call filters forbid it (systemd's
+//! `RestrictSUIDSGID=`, older containers). The fallback opens one component at a time, also without following symlinks.
+//! It gives the same guarantee with more calls.
 
 use rustix::{
     fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd},
@@ -11,28 +11,28 @@ use rustix::{
 };
 use std::{fs::File, sync::OnceLock};
 
-/// Longest path that one call takes: `PATH_MAX` without the zero at its end.
+/// Maximum path length for one system call: `PATH_MAX` minus the terminating NUL.
 const CALL_PATH_MAX: usize = 4095;
 
 const CONFINED: ResolveFlags = ResolveFlags::BENEATH
     .union(ResolveFlags::NO_SYMLINKS)
     .union(ResolveFlags::NO_MAGICLINKS);
 
-/// Opens a path of any length, relative to `dir`. The empty one is `dir` itself. Only with `O_PATH` may it name a link,
-/// which is then opened itself.
+/// Opens a path of any length, relative to `dir`. The empty path means `dir` itself. The last component may be a
+/// symlink only with `O_PATH`, which opens the link itself.
 ///
 /// # Errors
-/// Those of `openat`; `XDEV` for a path that is absolute or has `..` in it; `LOOP` or `NOTDIR` where a link stands.
+/// Those of `openat`; `XDEV` if the path is absolute or contains `..`; `LOOP` or `NOTDIR` if it contains a symlink.
 pub fn open_below(dir: impl AsFd, path: &[u8], flags: OFlags, mode: Mode) -> Result<OwnedFd> {
-    let at_once = if has_openat2() { CALL_PATH_MAX } else { 0 };
-    open_in_parts(dir.as_fd(), path, flags, mode, at_once)
+    let part_len_max = if has_openat2() { CALL_PATH_MAX } else { 0 };
+    open_in_parts(dir.as_fd(), path, flags, mode, part_len_max)
 }
 
-/// Opens a regular file below a directory for reading. Whoever may write there could have put anything in its place: what is no file
-/// is refused, and a pipe is not waited for.
+/// Opens a regular file below a directory for reading. Anyone with write access could have replaced the file, so other
+/// file types are refused, and opening a FIFO does not block.
 ///
 /// # Errors
-/// Those of [`open_below`]; `InvalidInput` for what is no regular file.
+/// Those of [`open_below`]; `InvalidInput` if the path is not a regular file.
 pub fn open_file(dir: impl AsFd, path: &[u8]) -> std::io::Result<File> {
     let file = open_below(dir, path, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())?;
     if FileType::from_raw_mode(fs::fstat(&file)?.st_mode).is_file() {
@@ -44,15 +44,15 @@ pub fn open_file(dir: impl AsFd, path: &[u8]) -> std::io::Result<File> {
     ))
 }
 
-/// Opens a directory by its name in another one, unless something is mounted there.
+/// Opens the subdirectory `name`, unless it is a mount point.
 ///
 /// # Errors
 /// Those of `openat`; `XDEV` for a mount point.
-pub fn open_dir_of_same_mount(above: impl AsFd, name: &[u8]) -> Result<OwnedFd> {
-    open_unmounted(above.as_fd(), name, has_openat2())
+pub fn open_dir_of_same_mount(parent: impl AsFd, name: &[u8]) -> Result<OwnedFd> {
+    open_unmounted(parent.as_fd(), name, has_openat2())
 }
 
-/// Whether `openat2` is there and may be called; asked once.
+/// Whether `openat2` exists and is permitted. The result is cached.
 fn has_openat2() -> bool {
     static ANSWER: OnceLock<bool> = OnceLock::new();
     *ANSWER.get_or_init(|| {
@@ -61,35 +61,36 @@ fn has_openat2() -> bool {
     })
 }
 
-/// With at most two directories open on the way. Up to `at_once` bytes of the path are left to `openat2`.
+/// Opens `path` in parts, with at most two directories open at a time. One `openat2` call resolves up to `part_len_max`
+/// bytes.
 fn open_in_parts(
     dir: BorrowedFd<'_>,
     path: &[u8],
     flags: OFlags,
     mode: Mode,
-    at_once: usize,
+    part_len_max: usize,
 ) -> Result<OwnedFd> {
     if path.starts_with(b"/") || path.split(is_slash).any(|name| name == b"..") {
         return Err(Errno::XDEV);
     }
-    let (mut above, mut rest) = (None::<OwnedFd>, path);
-    while let Some(end) = end_of_part(rest, at_once) {
-        let from = above.as_ref().map_or(dir, |above| above.as_fd());
-        let passage = OFlags::PATH | OFlags::DIRECTORY;
-        let next = open_part(from, &rest[..end], passage, Mode::empty())?;
-        above = Some(next);
+    let (mut parent, mut rest) = (None::<OwnedFd>, path);
+    while let Some(end) = end_of_part(rest, part_len_max) {
+        let from = parent.as_ref().map_or(dir, |parent| parent.as_fd());
+        let dir_flags = OFlags::PATH | OFlags::DIRECTORY;
+        let next = open_part(from, &rest[..end], dir_flags, Mode::empty())?;
+        parent = Some(next);
         rest = &rest[end + 1..];
     }
-    let from = above.as_ref().map_or(dir, |above| above.as_fd());
+    let from = parent.as_ref().map_or(dir, |parent| parent.as_fd());
     open_part(from, rest, flags, mode)
 }
 
-/// Where the part ends that must be open before the rest is; `None` for the last one.
-fn end_of_part(path: &[u8], at_once: usize) -> Option<usize> {
-    if path.len() <= at_once {
+/// The end of the next part to open; `None` if the rest of the path is the last part.
+fn end_of_part(path: &[u8], part_len_max: usize) -> Option<usize> {
+    if path.len() <= part_len_max {
         return None;
     }
-    let fitting = &path[..path.len().min(at_once + 1)];
+    let fitting = &path[..path.len().min(part_len_max + 1)];
     let end = fitting.iter().rposition(is_slash);
     end.or_else(|| path.iter().position(is_slash))
 }
@@ -104,35 +105,35 @@ fn open_part(dir: BorrowedFd<'_>, part: &[u8], flags: OFlags, mode: Mode) -> Res
     if part.iter().any(is_slash) {
         fs::openat2(dir, part, flags, mode, CONFINED)
     } else {
-        // Of a single name the last flag but one says it all.
+        // For a single component, `O_NOFOLLOW` is sufficient.
         fs::openat(dir, part, flags, mode)
     }
 }
 
-fn open_unmounted(above: BorrowedFd<'_>, name: &[u8], has_openat2: bool) -> Result<OwnedFd> {
+fn open_unmounted(parent: BorrowedFd<'_>, name: &[u8], has_openat2: bool) -> Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     if has_openat2 {
         return fs::openat2(
-            above,
+            parent,
             name,
             flags,
             Mode::empty(),
             CONFINED | ResolveFlags::NO_XDEV,
         );
     }
-    let dir = open_part(above, name, flags, Mode::empty())?;
-    let is_same = match (mount_id(above), mount_id(dir.as_fd())) {
-        (Some(above), Some(here)) => above == here,
-        // Without /proc at least other file systems are told apart.
-        _ => fs::fstat(above)?.st_dev == fs::fstat(&dir)?.st_dev,
+    let dir = open_part(parent, name, flags, Mode::empty())?;
+    let is_same = match (mount_id(parent), mount_id(dir.as_fd())) {
+        (Some(parent), Some(here)) => parent == here,
+        // Without `/proc`, at least detect mounts of other file systems.
+        _ => fs::fstat(parent)?.st_dev == fs::fstat(&dir)?.st_dev,
     };
     if is_same { Ok(dir) } else { Err(Errno::XDEV) }
 }
 
-/// Which mount an open file was reached through.
+/// The ID of the mount through which a file was opened.
 fn mount_id(file: BorrowedFd<'_>) -> Option<u64> {
-    let about = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
-    let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
+    let fdinfo = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
+    let id = fdinfo.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
     id.trim().parse().ok()
 }
 
@@ -141,11 +142,12 @@ mod tests {
     use super::*;
     use std::{io::Read as _, os::unix::fs::symlink, path::Path};
 
-    /// By whole paths, by parts of them, and by single names.
+    /// The part lengths to test: whole paths, several components, and single components.
     fn ways() -> Vec<usize> {
-        let ways = [CALL_PATH_MAX, 5, 0];
-        ways.into_iter()
-            .filter(|way| *way == 0 || has_openat2())
+        let lengths = [CALL_PATH_MAX, 5, 0];
+        lengths
+            .into_iter()
+            .filter(|len| *len == 0 || has_openat2())
             .collect()
     }
 
@@ -170,9 +172,9 @@ mod tests {
         symlink("two", root.join("one/near")).unwrap();
         symlink(&outside, root.join("one/far")).unwrap();
         let root = open(&root);
-        for at_once in ways() {
+        for part_len_max in ways() {
             let open = |path: &str, flags| {
-                open_in_parts(root.as_fd(), path.as_bytes(), flags, Mode::empty(), at_once)
+                open_in_parts(root.as_fd(), path.as_bytes(), flags, Mode::empty(), part_len_max)
             };
             assert_eq!(
                 text(open("one/two/three/file", OFlags::RDONLY).unwrap()),
@@ -185,8 +187,8 @@ mod tests {
                     "{through_link}: {refused}"
                 );
             }
-            for leading_out in ["..", "../outside/file", "one/../../outside/file", "/etc/passwd"] {
-                assert_eq!(open(leading_out, OFlags::RDONLY).unwrap_err(), Errno::XDEV);
+            for escaping in ["..", "../outside/file", "one/../../outside/file", "/etc/passwd"] {
+                assert_eq!(open(escaping, OFlags::RDONLY).unwrap_err(), Errno::XDEV);
             }
             assert_eq!(open("one/no/file", OFlags::RDONLY).unwrap_err(), Errno::NOENT);
             let link = open("one/near", OFlags::PATH).unwrap();
@@ -200,20 +202,20 @@ mod tests {
     fn paths_may_be_longer_than_one_call_takes() {
         let dir = tempfile::tempdir().unwrap();
         let (root, name) = (open(dir.path()), "n".repeat(200));
-        let (mut above, mut path) = (open(dir.path()), String::new());
+        let (mut parent, mut path) = (open(dir.path()), String::new());
         for _ in 0..50 {
-            fs::mkdirat(&above, &name, Mode::RWXU).unwrap();
-            above = open_part(above.as_fd(), name.as_bytes(), OFlags::PATH, Mode::empty()).unwrap();
+            fs::mkdirat(&parent, &name, Mode::RWXU).unwrap();
+            parent = open_part(parent.as_fd(), name.as_bytes(), OFlags::PATH, Mode::empty()).unwrap();
             path.push_str(&name);
             path.push('/');
         }
         path.push_str("file");
-        for at_once in ways() {
+        for part_len_max in ways() {
             let make = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY;
-            let open = |flags, mode| open_in_parts(root.as_fd(), path.as_bytes(), flags, mode, at_once);
-            assert!(open(make, Mode::RUSR).is_ok(), "{at_once}");
+            let open = |flags, mode| open_in_parts(root.as_fd(), path.as_bytes(), flags, mode, part_len_max);
+            assert!(open(make, Mode::RUSR).is_ok(), "{part_len_max}");
             assert_eq!(open(make, Mode::RUSR).unwrap_err(), Errno::EXIST);
-            fs::unlinkat(&above, "file", fs::AtFlags::empty()).unwrap();
+            fs::unlinkat(&parent, "file", fs::AtFlags::empty()).unwrap();
             assert_eq!(open(OFlags::RDONLY, Mode::empty()).unwrap_err(), Errno::NOENT);
         }
     }

@@ -1,4 +1,4 @@
-//! Files of a host, reached through directories that are open.
+//! Symlink-safe access to a host's files through open directory handles.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

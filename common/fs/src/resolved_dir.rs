@@ -1,4 +1,5 @@
-//! A directory that somebody named. Its path leads there once; from then on a handle counts, whoever changes what lies on the way.
+//! Resolves a user-specified directory path once, and then works through a handle, so that later changes along the path
+//! have no effect.
 
 use rustix::{
     fd::{AsFd, AsRawFd as _, OwnedFd},
@@ -10,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// As far as a path leads to directories, and the rest of it.
+/// A resolved directory path: a handle to its deepest existing directory, and the components that do not exist yet.
 #[derive(Debug)]
 pub struct Named {
     there: OwnedFd,
@@ -18,19 +19,22 @@ pub struct Named {
 }
 
 impl Named {
-    /// Follows a path, also through links, as far as there is something.
+    /// Resolves the existing part of a path, following symlinks.
     ///
     /// # Errors
-    /// When something on the way is no directory, or may not be entered.
+    /// If a component is not a directory or may not be entered.
     pub fn find(path: &Path) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        for above in path.ancestors() {
-            let is_here = above.as_os_str().is_empty();
-            let way = if is_here { Path::new(".") } else { above };
-            match fs::open(way, flags, Mode::empty()) {
-                Ok(there) => {
-                    let missing = path.strip_prefix(above).unwrap_or(path).to_owned();
-                    return Ok(Self { there, missing });
+        for ancestor in path.ancestors() {
+            let is_current_dir = ancestor.as_os_str().is_empty();
+            let open_path = if is_current_dir { Path::new(".") } else { ancestor };
+            match fs::open(open_path, flags, Mode::empty()) {
+                Ok(existing) => {
+                    let missing = path.strip_prefix(ancestor).unwrap_or(path).to_owned();
+                    return Ok(Self {
+                        there: existing,
+                        missing,
+                    });
                 }
                 Err(Errno::NOENT) => {}
                 Err(errno) => return Err(errno.into()),
@@ -39,47 +43,51 @@ impl Named {
         Err(Errno::NOENT.into())
     }
 
-    /// Where the directory is, or would be: a path without links as far as there is something.
+    /// The path at which the directory is or would be, with the symlinks in its existing part resolved.
     ///
     /// # Errors
-    /// Without `/proc`.
+    /// If `/proc` is not available.
     pub fn place(&self) -> io::Result<PathBuf> {
-        let there = place_of(&self.there)?;
+        let existing = place_of(&self.there)?;
         Ok(if self.is_there() {
-            there
+            existing
         } else {
-            there.join(&self.missing)
+            existing.join(&self.missing)
         })
     }
 
-    /// Whether nothing is missing.
+    /// Whether the directory exists.
     #[must_use]
     pub fn is_there(&self) -> bool {
         self.missing.as_os_str().is_empty()
     }
 
-    /// Opens the directory. What is missing is made, each in the one before and through no link: it gets at least the mode `last`, those
-    /// above it `above`, whatever this process would mask.
+    /// Opens the directory, and creates its missing components one by one without following symlinks. Whatever the
+    /// umask, a new directory gets at least `final_mode`, and its new ancestors at least `parent_mode`.
     ///
     /// # Errors
-    /// Those of the file system; `NOTDIR` or `LOOP` where somebody put a link meanwhile.
-    pub fn make(self, above: Mode, last: Mode) -> io::Result<OwnedFd> {
+    /// File system errors; `NOTDIR` or `LOOP` if a component has become a symlink in the meantime.
+    pub fn make(self, parent_mode: Mode, final_mode: Mode) -> io::Result<OwnedFd> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut dir = self.there;
         let mut names = self.missing.components().peekable();
         while let Some(name) = names.next() {
-            let mode = if names.peek().is_some() { above } else { last };
-            let is_new = match fs::mkdirat(&dir, name.as_os_str(), mode) {
+            let wanted = if names.peek().is_some() {
+                parent_mode
+            } else {
+                final_mode
+            };
+            let is_new = match fs::mkdirat(&dir, name.as_os_str(), wanted) {
                 Ok(()) => true,
                 Err(Errno::EXIST) => false,
                 Err(errno) => return Err(errno.into()),
             };
             let next = fs::openat(&dir, name.as_os_str(), flags, Mode::empty())?;
             if is_new {
-                let has = Mode::from_raw_mode(fs::fstat(&next)?.st_mode);
-                if !has.contains(mode) {
-                    // Some file systems have no modes.
-                    let _ = fs::fchmod(&next, has | mode);
+                let actual = Mode::from_raw_mode(fs::fstat(&next)?.st_mode);
+                if !actual.contains(wanted) {
+                    // Ignore errors, because some file systems have no permission bits.
+                    let _ = fs::fchmod(&next, actual | wanted);
                 }
             }
             dir = next;
@@ -88,10 +96,10 @@ impl Named {
     }
 }
 
-/// Where an open directory is now, as the kernel says it.
+/// The current path of an open directory, according to the kernel.
 ///
 /// # Errors
-/// Without `/proc`.
+/// If `/proc` is not available.
 pub fn place_of(dir: impl AsFd) -> io::Result<PathBuf> {
     std::fs::read_link(format!("/proc/self/fd/{}", dir.as_fd().as_raw_fd()))
 }

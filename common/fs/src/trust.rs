@@ -1,22 +1,23 @@
-//! Who may change what has a name: where it is somebody else than root, the name may lead elsewhere at any moment.
+//! Checks who can modify a directory entry. If an untrusted user can, its name may refer to a different file at any
+//! moment.
 
 use rustix::fs::Stat;
 
-/// Whether a file or directory is root's, or that of whom this process runs as.
+/// Whether a file or directory is owned by a trusted user: root, or this process's effective user.
 #[must_use]
-pub fn is_ours(about: &Stat) -> bool {
-    about.st_uid == 0 || about.st_uid == rustix::process::geteuid().as_raw()
+pub fn is_ours(stat: &Stat) -> bool {
+    stat.st_uid == 0 || stat.st_uid == rustix::process::geteuid().as_raw()
 }
 
-/// Whether nobody else may write to it.
+/// Whether a file or directory is owned by a trusted user, and writable neither by others nor by an untrusted group.
 #[must_use]
-pub fn is_ours_alone(about: &Stat) -> bool {
-    let is_our_group = about.st_gid == 0 || about.st_gid == rustix::process::getegid().as_raw();
-    let others = if is_our_group { 0o002 } else { 0o022 };
-    is_ours(about) && about.st_mode & others == 0
+pub fn is_ours_alone(stat: &Stat) -> bool {
+    let is_our_group = stat.st_gid == 0 || stat.st_gid == rustix::process::getegid().as_raw();
+    let untrusted_write_bits = if is_our_group { 0o002 } else { 0o022 };
+    is_ours(stat) && stat.st_mode & untrusted_write_bits == 0
 }
 
-/// Whether nobody else may put something in the place of what is in a directory.
+/// Whether only trusted users can replace `entry` in the directory `dir`.
 #[must_use]
 pub fn is_fixed(dir: &Stat, entry: &Stat) -> bool {
     const STICKY: u32 = 0o1000;
