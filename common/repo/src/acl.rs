@@ -1,5 +1,5 @@
-//! Access control lists as the kernel gives them (`system.posix_acl_*`): whom they name. A version of four bytes, then for
-//! each entry its tag, its rights and an id.
+//! Parses POSIX access control lists in the kernel's format (`system.posix_acl_*`): a four-byte version, followed by a
+//! tag, permissions and an ID for each entry.
 
 /// `ACL_USER`, `ACL_GROUP_OBJ` and `ACL_GROUP` of linux/posix_acl.h.
 const TAG_USER: u16 = 0x02;
@@ -8,15 +8,15 @@ const TAG_GROUP: u16 = 0x08;
 const VERSION: [u8; 4] = 2_u32.to_le_bytes();
 const ENTRY_LEN: usize = 8;
 
-/// Beginning of the names of the extended attributes that hold one.
+/// The name prefix of the extended attributes that hold an ACL.
 pub const PREFIX: &[u8] = b"system.posix_acl_";
 
-/// Someone whom a list names.
+/// A user or group that an ACL entry names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Named {
-    /// A user.
+    /// A user, by UID.
     User(u32),
-    /// A group.
+    /// A group, by GID.
     Group(u32),
 }
 
@@ -34,25 +34,25 @@ fn named(entry: &[u8; ENTRY_LEN]) -> Option<Named> {
     }
 }
 
-/// Users and groups that a list names.
+/// Returns the users and groups that an ACL names.
 pub fn names(list: &[u8]) -> impl Iterator<Item = Named> {
     entries(list).iter().filter_map(named)
 }
 
-/// The same list for a host where those whom it names have other numbers.
+/// Returns a copy of the ACL with each named user and group mapped to its ID on another host.
 #[must_use]
-pub fn renumbered(list: &[u8], here: impl Fn(Named) -> u32) -> Vec<u8> {
+pub fn renumbered(list: &[u8], map_id: impl Fn(Named) -> u32) -> Vec<u8> {
     let mut out = list.to_vec();
-    for (at, entry) in entries(list).iter().enumerate() {
-        if let Some(named) = named(entry) {
-            let id = VERSION.len() + at * ENTRY_LEN + 4;
-            out[id..id + 4].copy_from_slice(&here(named).to_le_bytes());
+    for (index, entry) in entries(list).iter().enumerate() {
+        if let Some(subject) = named(entry) {
+            let id_offset = VERSION.len() + index * ENTRY_LEN + 4;
+            out[id_offset..id_offset + 4].copy_from_slice(&map_id(subject).to_le_bytes());
         }
     }
     out
 }
 
-/// What a list gives the owning group itself, as bits of a mode.
+/// Returns the permissions of the owning group's entry, as mode bits.
 #[must_use]
 pub fn group_bits(list: &[u8]) -> Option<u32> {
     entries(list).iter().find_map(|entry| {
@@ -71,14 +71,14 @@ mod tests {
         // user::rw-, user:7:rw-, group::r--, group:7:r--, mask::rw-, other::---
         let list = |user: u8, group: u8| {
             let mut list = VERSION.to_vec();
-            let all = [0xff; 4];
+            let no_id = [0xff; 4];
             for (tag, rights, id) in [
-                (1, 6, all),
+                (1, 6, no_id),
                 (2, 6, [user, 0, 0, 0]),
-                (4, 4, all),
+                (4, 4, no_id),
                 (8, 4, [group, 0, 0, 0]),
-                (0x10, 6, all),
-                (0x20, 0, all),
+                (0x10, 6, no_id),
+                (0x20, 0, no_id),
             ] {
                 list.extend_from_slice(&[tag, 0, rights, 0]);
                 list.extend_from_slice(&id);
@@ -87,15 +87,18 @@ mod tests {
         };
         let found: Vec<Named> = names(&list(7, 7)).collect();
         assert_eq!(found, [Named::User(7), Named::Group(7)]);
-        let here = |named| match named {
+        let map_id = |named| match named {
             Named::User(id) => id + 1,
             Named::Group(id) => id + 2,
         };
-        assert_eq!(renumbered(&list(7, 7), here), list(8, 9));
+        assert_eq!(renumbered(&list(7, 7), map_id), list(8, 9));
         assert_eq!(group_bits(&list(7, 7)), Some(4));
-        // Of another version, or cut: as it is.
-        let cut = &list(7, 7)[..15];
-        assert_eq!((renumbered(cut, here), names(cut).count()), (cut.to_vec(), 0));
+        // A truncated ACL, or one of another version, is left unchanged.
+        let truncated = &list(7, 7)[..15];
+        assert_eq!(
+            (renumbered(truncated, map_id), names(truncated).count()),
+            (truncated.to_vec(), 0)
+        );
         assert_eq!(
             (
                 names(b"\x03\0\0\0\x02\0\x06\0\x07\0\0\0").count(),

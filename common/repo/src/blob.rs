@@ -1,4 +1,4 @@
-//! The clear part of a stored chunk: its header with the links, readable without any key.
+//! The cleartext header of a blob (a stored chunk), including its links. It can be read without a key.
 
 use crate::{
     codec::Reader,
@@ -9,23 +9,23 @@ use holdfast_core::{
     limits::{CHUNK_MAX, NODE_LINKS_MAX, NODE_PAYLOAD_MAX},
 };
 
-/// First bytes of every blob: a scan past damage finds the next blob by them.
+/// The first bytes of every blob. A salvage scan uses them to find the next blob after damage.
 pub const MAGIC: [u8; 4] = *b"HFB1";
 /// Version of the layout.
 pub const VERSION: u8 = 1;
 /// The only cipher suite so far: AES-256-GCM with a key per content and a random nonce.
 pub const SUITE_AES_256_GCM: u8 = 1;
-/// Bytes of the header before the links.
+/// Size of the header before the links.
 pub const FIXED_LEN: usize = 56;
-/// Bytes of the checksum behind the links.
+/// Size of the checksum after the links.
 pub const CRC_LEN: usize = 4;
-/// Bytes of the nonce.
+/// Size of the nonce.
 pub const NONCE_LEN: usize = 12;
-/// Bytes of the authentication tag.
+/// Size of the authentication tag.
 pub const TAG_LEN: usize = 16;
-/// Bytes of the exact raw length at the front of the sealed part.
+/// Size of the raw length field at the start of the sealed part.
 pub const RAW_LEN_LEN: usize = 4;
-/// The longest blob: raw content that does not compress, with all its links.
+/// Maximum size of a blob: incompressible content with the maximum number of links.
 pub const BLOB_MAX: usize = FIXED_LEN
     + NODE_LINKS_MAX * 33
     + CRC_LEN
@@ -38,15 +38,15 @@ pub const BLOB_MAX: usize = FIXED_LEN
         NODE_PAYLOAD_MAX
     };
 
-/// What a chunk is.
+/// The type of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// Content of files.
+    /// File content.
     Data = 1,
-    /// A node of a file: lists chunks or further file nodes.
+    /// A file node, which lists chunks or other file nodes.
     File = 2,
-    /// A node of a directory: lists entries or further directory nodes.
+    /// A directory node, which lists entries or other directory nodes.
     Dir = 3,
 }
 
@@ -57,7 +57,7 @@ impl Kind {
         self != Self::Data
     }
 
-    /// Largest raw length of this kind.
+    /// Returns the maximum raw length for this kind.
     #[must_use]
     pub fn raw_max(self) -> usize {
         if self.is_node() {
@@ -84,18 +84,18 @@ impl TryFrom<u8> for Kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Codec {
-    /// As it is.
+    /// Uncompressed.
     Raw = 0,
     /// One zstd frame.
     Zstd = 1,
 }
 
-/// A link to another chunk: which, and whether that is a node (so that walkers need not look).
+/// A link to another chunk. It records whether the target is a node, so that tree walks need not read the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Link {
-    /// The chunk.
+    /// The target chunk.
     pub id: ChunkId,
-    /// Whether it has links of its own.
+    /// Whether the target has links of its own.
     pub is_node: bool,
 }
 
@@ -104,7 +104,7 @@ pub struct Link {
 pub struct Links(pub Vec<Link>);
 
 impl Links {
-    /// The encoded section: all ids, then a bit for each that is set for nodes, lowest first.
+    /// Appends the link section: all IDs, then one bit per link (lowest bit first) that is set for nodes.
     pub fn encode_into(&self, out: &mut Vec<u8>) {
         for link in &self.0 {
             out.extend_from_slice(link.id.as_bytes());
@@ -118,16 +118,16 @@ impl Links {
         }
     }
 
-    /// Bytes of the section for that many links.
+    /// Returns the size of the section for `count` links.
     #[must_use]
     pub fn section_len(count: usize) -> usize {
         count * ChunkId::LEN + count.div_ceil(8)
     }
 
-    /// Reads a section.
+    /// Decodes a section with `count` links.
     ///
     /// # Errors
-    /// `Malformed` when it is not exactly one.
+    /// `Malformed` if its length is wrong or unused bits are set.
     pub fn decode(count: usize, section: &[u8]) -> Result<Self, RepoError> {
         if count > NODE_LINKS_MAX || section.len() != Self::section_len(count) {
             return Err(malformed(
@@ -153,39 +153,39 @@ impl Links {
     }
 }
 
-/// The clear header of a blob.
+/// The cleartext header of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlobHeader {
     /// How the content is encoded.
     pub codec: Codec,
-    /// What the chunk is.
+    /// The type of the chunk.
     pub kind: Kind,
-    /// Number of the epoch key that seals it.
+    /// The number of the epoch key that seals the blob.
     pub epoch: u32,
     /// The chunk's id.
     pub id: ChunkId,
-    /// Bits of the raw length, so that a reader can bound its memory before it decodes.
+    /// The bit length of the raw size, so that a reader can bound its memory before decoding.
     pub size_class: u8,
-    /// Bytes of nonce, sealed content and tag together.
+    /// The combined size of nonce, ciphertext and tag.
     pub sealed_len: u32,
-    /// What a node links to; empty for data.
+    /// A node's links. Empty for data.
     pub links: Links,
 }
 
 impl BlobHeader {
-    /// Bits that a raw length needs.
+    /// Returns the number of bits needed for `raw_len`.
     #[must_use]
     pub fn size_class_of(raw_len: usize) -> u8 {
         (usize::BITS - raw_len.leading_zeros()) as u8
     }
 
-    /// Bytes of the header as encoded.
+    /// Returns the size of the encoded header.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         FIXED_LEN + Links::section_len(self.links.0.len()) + CRC_LEN
     }
 
-    /// Bytes of the whole blob.
+    /// Returns the size of the entire blob.
     #[must_use]
     pub fn blob_len(&self) -> usize {
         self.encoded_len() + self.sealed_len as usize
@@ -207,8 +207,8 @@ impl BlobHeader {
         out.extend_from_slice(&crc.to_le_bytes());
     }
 
-    /// Length of the whole header, from its first `FIXED_LEN` bytes; for readers that fetch a
-    /// header before they know how many links it has.
+    /// Returns the length of the entire header from its first `FIXED_LEN` bytes, for readers that do not yet know how
+    /// many links it has.
     ///
     /// # Errors
     /// `Malformed` or `TooNew`.
@@ -234,7 +234,7 @@ impl BlobHeader {
     }
 }
 
-/// The header up to the links, and how many follow.
+/// Decodes the fixed part of the header, and returns it with the number of links.
 fn decode_fixed(reader: &mut Reader<'_>) -> Result<(BlobHeader, usize), RepoError> {
     if reader.array()? != MAGIC {
         return Err(reader.bad("its magic number is invalid"));

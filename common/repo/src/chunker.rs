@@ -1,29 +1,30 @@
-//! Content-defined chunking: normalised gear hashing (Xia et al., "The Design of Fast
-//! Content-Defined Chunking", 2020) with a table that derives from the vault's key, so that
-//! boundaries tell an observer nothing about content.
+//! Content-defined chunking by normalised gear hashing (Xia et al., "The Design of Fast Content-Defined Chunking",
+//! 2020). The gear table is derived from the vault's key, so that chunk boundaries reveal nothing about the content.
 
 use holdfast_core::limits::{CHUNK_AVG, CHUNK_MAX, CHUNK_MIN};
 
-/// Bits that must be zero before the average size is reached: harder than average …
+/// The hash bits that must be zero for a boundary before the average size. The extra bit makes such a boundary less
+/// likely.
 const MASK_HARD: u64 = mask(CHUNK_AVG.ilog2() + 1);
-/// … and after it: easier. Normalisation gathers sizes around the average.
+/// The mask after the average size, which makes a boundary more likely. This normalisation clusters sizes around the
+/// average.
 const MASK_EASY: u64 = mask(CHUNK_AVG.ilog2() - 1);
 
-/// The top `bits` bits below the uppermost: in a left-shifting gear hash the high bits depend on
-/// the most bytes, and one bit is left free for the two-byte step.
+/// Returns a mask of the `bits` highest bits, excluding the top one. In a left-shifting gear hash the high bits depend
+/// on the most bytes. The top bit is kept free for the two-byte step.
 const fn mask(bits: u32) -> u64 {
     ((1 << bits) - 1) << (63 - bits)
 }
 
-/// Finds chunk boundaries; one is shared by all threads.
+/// Finds chunk boundaries. All threads share one instance.
 pub struct Chunker {
     gear: Box<[u64; 256]>,
-    /// The same table shifted by one, to take two bytes in a step.
+    /// `gear` shifted left by one, to process two bytes per step.
     gear_shifted: Box<[u64; 256]>,
 }
 
 impl Chunker {
-    /// A chunker whose table derives from `gear_key`.
+    /// Creates a chunker whose table is derived from `gear_key`.
     #[must_use]
     pub fn new(gear_key: &[u8; 32]) -> Self {
         let mut stream = blake3::Hasher::new_keyed(gear_key).finalize_xof();
@@ -38,8 +39,8 @@ impl Chunker {
         Self { gear, gear_shifted }
     }
 
-    /// Length of the first chunk of `data`, which must hold `CHUNK_MAX` bytes or all that is left
-    /// of the file. Never zero for non-empty data.
+    /// Returns the length of the first chunk of `data`, which must hold at least `CHUNK_MAX` bytes or the rest of the
+    /// file. Never zero for non-empty data.
     #[must_use]
     pub fn cut(&self, data: &[u8]) -> usize {
         if data.len() <= CHUNK_MIN {
@@ -55,13 +56,13 @@ impl Chunker {
             .unwrap_or(end)
     }
 
-    /// Rolls from `start` to the end of `data`; the boundary lies behind the byte that made it.
+    /// Rolls the hash from `start` to the end of `data`. Returns the offset after the first byte that matches `mask`.
     fn scan(&self, data: &[u8], start: usize, mask: u64, hash: &mut u64) -> Option<usize> {
         let mut rolling = *hash;
         let (pairs, odd) = data[start..].as_chunks::<2>();
         for (index, [first, second]) in pairs.iter().enumerate() {
             rolling = (rolling << 2).wrapping_add(self.gear_shifted[usize::from(*first)]);
-            // The hash stands one bit further left here, and so does the mask.
+            // The hash is shifted one extra bit at this point, so the mask is shifted too.
             if rolling & (mask << 1) == 0 {
                 return Some(start + index * 2 + 1);
             }
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Bytes that look random and are the same everywhere.
+    /// Returns deterministic pseudo-random bytes.
     pub(crate) fn noise(seed: u8, len: usize) -> Vec<u8> {
         let mut out = vec![0; len];
         blake3::Hasher::new_keyed(&[seed; 32])
@@ -111,7 +112,7 @@ mod tests {
         lens
     }
 
-    /// One byte a time, as the paper defines it.
+    /// Reference implementation that processes one byte at a time, as in the paper.
     fn slow_cut(chunker: &Chunker, data: &[u8]) -> usize {
         let end = data.len().min(CHUNK_MAX);
         let mut hash = 0_u64;
@@ -139,7 +140,7 @@ mod tests {
 
     #[test]
     fn boundaries_are_part_of_the_format() {
-        // Golden: a change here makes every host store its files again.
+        // If these boundaries change, every host stores its files again.
         let lens = chunks(&Chunker::new(&[9; 32]), &noise(1, 12 << 20));
         assert_eq!(lens, GOLDEN);
     }

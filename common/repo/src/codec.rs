@@ -1,4 +1,4 @@
-//! Bounded reading and writing of the few primitive forms that the format uses.
+//! Bounds-checked encoding and decoding of the repository format's primitive types.
 
 use crate::error::{RepoError, malformed};
 use holdfast_core::{StreamId, StreamRange};
@@ -12,12 +12,12 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Appends a signed number, zigzag first so that small negatives stay short.
+/// Appends a signed number, zigzag-encoded so that small negative values stay short.
 pub(crate) fn put_signed(out: &mut Vec<u8>, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)) as u64);
 }
 
-/// Appends a length and the bytes.
+/// Appends `bytes` with a length prefix.
 pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
@@ -30,19 +30,22 @@ pub(crate) fn put_range(out: &mut Vec<u8>, range: &StreamRange) {
     }
 }
 
-/// Reads from a byte string; every read is checked and names what was being read.
+/// A bounds-checked reader over a byte slice. Its errors name the object being decoded.
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     what: &'static str,
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(what: &'static str, bytes: &'a [u8]) -> Self {
-        Self { rest: bytes, what }
+    pub(crate) fn new(subject: &'static str, bytes: &'a [u8]) -> Self {
+        Self {
+            rest: bytes,
+            what: subject,
+        }
     }
 
-    pub(crate) fn bad(&self, why: &'static str) -> RepoError {
-        malformed(self.what, why)
+    pub(crate) fn bad(&self, reason: &'static str) -> RepoError {
+        malformed(self.what, reason)
     }
 
     pub(crate) fn remaining(&self) -> usize {
@@ -92,8 +95,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A LEB128 number in its shortest form; any other form is refused, so that one value has one
-    /// encoding and equal content gets equal ids.
+    /// Reads a LEB128 number. Only the shortest form is accepted, so that each value has one encoding and equal content
+    /// gets equal IDs.
     pub(crate) fn varint(&mut self) -> Result<u64, RepoError> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
@@ -122,7 +125,8 @@ impl<'a> Reader<'a> {
         Ok(((raw >> 1) as i64) ^ -((raw & 1) as i64))
     }
 
-    /// A count of things of at least `min_len` bytes each: never more than the rest can hold.
+    /// Reads a count of at most `max` items of at least `min_len` bytes each. Fails if the remaining input cannot hold
+    /// them.
     pub(crate) fn count(&mut self, min_len: usize, max: usize) -> Result<usize, RepoError> {
         let count = usize::try_from(self.varint()?).map_err(|_| self.bad("a count is too large"))?;
         if count > max || count.saturating_mul(min_len) > self.rest.len() {

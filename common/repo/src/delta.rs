@@ -1,10 +1,12 @@
-//! Finding, without the old bytes, which parts of a segment its earlier version already holds.
+//! Finds the parts of a segment that its previous version already contains, without reading the old bytes.
 //!
-//! Two ways, as a file is cut. Segments of fixed length are compared block by block at the same place:
-//! the chaining values of 8 KiB blocks are inner nodes of the BLAKE3 tree whose root is the segment's own
-//! hash, so a list of them proves itself. Content that moved is found as rsync does it (rolling checksum
-//! and MD4, by `fast_rsync`), and a match counts only if a keyed 256-bit hash of the block agrees:
-//! content crafted to collide under MD4 must not make a snapshot that cannot be restored.
+//! The method depends on how the file is split. Fixed-length segments are compared block by block at equal offsets. The
+//! chaining values of their 8 KiB blocks are inner nodes of the BLAKE3 tree whose root is the segment's hash, so the
+//! list can be verified against that hash.
+//!
+//! Content that has moved is found with the rsync algorithm (rolling checksum and MD4, from `fast_rsync`). A match
+//! counts only if a keyed 256-bit hash of the block also agrees, because content crafted to collide under MD4 must not
+//! produce a snapshot that cannot be restored.
 
 use crate::{error::RepoError, keys::VaultKeys};
 use blake3::hazmat::{HasherExt as _, Mode, merge_subtrees_non_root, merge_subtrees_root};
@@ -12,28 +14,28 @@ use fast_rsync::{IndexedSignature, Signature as Rsync, SignatureOptions};
 use holdfast_core::{ChunkId, limits::CHUNK_MAX};
 use std::ops::Range;
 
-/// Length of the blocks that are compared: a page of PostgreSQL, and a power of two of BLAKE3's chunks.
+/// Length of the compared blocks: one PostgreSQL page, and a power-of-two multiple of BLAKE3's chunk size.
 pub const BLOCK_LEN: usize = 8 * 1024;
-/// Bytes of MD4 that are kept: the keyed hash decides.
+/// Number of MD4 bytes kept. A truncated digest suffices, because the keyed hash confirms each match.
 const MD4_LEN: usize = 8;
-/// Rolling checksum and MD4 of one block.
+/// Size of the rolling checksum and MD4 of one block.
 const RSYNC_LEN: usize = 4 + MD4_LEN;
 const HASH_LEN: usize = 32;
-/// What `fast_rsync` puts before the blocks of a signature: magic, length of blocks, length of hashes.
+/// The magic number of a `fast_rsync` signature header. The block length and hash length follow it.
 const RSYNC_MAGIC: [u8; 4] = 0x7273_0136_u32.to_be_bytes();
-/// Longest encoded signature.
+/// Maximum size of an encoded signature.
 pub const SIGNATURE_MAX: usize = 1 + CHUNK_MAX / BLOCK_LEN * (RSYNC_LEN + HASH_LEN) + HASH_LEN;
 
-/// What is remembered of a segment, to recognise its blocks in the next version.
+/// The block hashes of a segment, used to recognise its blocks in the next version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Signature {
-    /// Chaining values of the blocks at their places.
+    /// The BLAKE3 chaining value of each block, for comparison at equal offsets.
     Aligned(Vec<[u8; HASH_LEN]>),
-    /// Of whole blocks only.
+    /// Hashes for finding moved content. A final partial block is omitted.
     Shifted {
-        /// Rolling checksum and MD4 of each.
+        /// The rolling checksum and MD4 of each block.
         rsync: Vec<u8>,
-        /// Keyed hash of each.
+        /// The keyed hash of each block.
         strong: Vec<[u8; HASH_LEN]>,
     },
 }
@@ -41,20 +43,20 @@ pub enum Signature {
 /// A part of a new segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The same bytes as in the old segment of that number.
+    /// Bytes that also occur in an old segment.
     Old {
-        /// Index into the list that was given.
+        /// The index of the old segment in the list that was compared.
         segment: usize,
-        /// Where in that segment.
+        /// The offset in the old segment.
         offset: u32,
-        /// How many.
+        /// The length in bytes.
         len: u32,
     },
-    /// New bytes, at this place of the new segment.
+    /// Bytes that were not found in any old segment.
     New {
-        /// Where.
+        /// The offset in the new segment.
         offset: u32,
-        /// How many.
+        /// The length in bytes.
         len: u32,
     },
 }
@@ -63,14 +65,14 @@ const ALIGNED: u8 = 0;
 const SHIFTED: u8 = 1;
 
 impl Signature {
-    /// The id of a segment, and the signature by which the next version is compared at the same places.
+    /// Computes a segment's ID, and its signature for comparison at equal offsets.
     #[must_use]
     pub fn aligned(keys: &VaultKeys, segment: &[u8]) -> (ChunkId, Self) {
         let blocks = segment.chunks(BLOCK_LEN).enumerate();
         let values: Vec<_> = blocks
-            .map(|(at, block)| {
+            .map(|(index, block)| {
                 let mut hasher = blake3::Hasher::new_keyed(keys.data_key());
-                hasher.set_input_offset((at * BLOCK_LEN) as u64);
+                hasher.set_input_offset((index * BLOCK_LEN) as u64);
                 hasher.update(block);
                 hasher.finalize_non_root()
             })
@@ -79,27 +81,27 @@ impl Signature {
         (id, Self::Aligned(values))
     }
 
-    /// The signature by which the next version is searched for this content, wherever it moved.
+    /// Computes the signature for finding this segment's blocks at any offset in the next version.
     #[must_use]
     pub fn shifted(keys: &VaultKeys, segment: &[u8]) -> Self {
         let blocks = segment.len() / BLOCK_LEN;
-        let whole = &segment[..blocks * BLOCK_LEN];
+        let full_blocks = &segment[..blocks * BLOCK_LEN];
         let options = SignatureOptions {
             block_size: BLOCK_LEN as u32,
             crypto_hash_size: MD4_LEN as u32,
         };
         let header = RSYNC_MAGIC.len() + 8;
-        let rsync = Rsync::calculate(whole, options).into_serialized();
+        let rsync = Rsync::calculate(full_blocks, options).into_serialized();
         Self::Shifted {
             rsync: rsync.get(header..).unwrap_or_default().to_vec(),
-            strong: whole
+            strong: full_blocks
                 .chunks(BLOCK_LEN)
                 .map(|block| keys.data_id(block).0)
                 .collect(),
         }
     }
 
-    /// The stored form of a segment's signature; its end binds it to the segment and to the vault's key.
+    /// Encodes the signature. A trailing MAC binds it to the segment and to the vault's key.
     #[must_use]
     pub fn encode(&self, keys: &VaultKeys, segment: &ChunkId) -> Vec<u8> {
         let mut out = Vec::new();
@@ -114,16 +116,16 @@ impl Signature {
                 strong.iter().for_each(|hash| out.extend_from_slice(hash));
             }
         }
-        let seal = keys.signature_mac(segment, &out);
-        out.extend_from_slice(&seal);
+        let mac = keys.signature_mac(segment, &out);
+        out.extend_from_slice(&mac);
         out
     }
 
-    /// Reads the stored form; `None` for anything that was not stored for this segment under this key.
+    /// Decodes a stored signature. Returns `None` unless it was stored for this segment under this key.
     #[must_use]
     pub fn decode(keys: &VaultKeys, segment: &ChunkId, bytes: &[u8]) -> Option<Self> {
-        let (body, seal) = bytes.split_last_chunk::<HASH_LEN>()?;
-        if keys.signature_mac(segment, body) != *seal {
+        let (body, mac) = bytes.split_last_chunk::<HASH_LEN>()?;
+        if keys.signature_mac(segment, body) != *mac {
             return None;
         }
         let (kind, rest) = body.split_first()?;
@@ -146,13 +148,13 @@ impl Signature {
     }
 }
 
-/// The keyed hash of a segment from the chaining values of its blocks; `None` for a single block, whose
-/// value is no inner node.
+/// Merges the chaining values of a segment's blocks into its keyed hash. Returns `None` for a single block, whose value
+/// is not an inner node.
 fn merged(keys: &VaultKeys, values: &[[u8; HASH_LEN]]) -> Option<ChunkId> {
     let mode = Mode::KeyedHash(keys.data_key());
     let mut level = values.to_vec();
-    // The left side of each node is the largest power of two: pairing neighbours gives just that tree,
-    // since an odd one at the end goes up as it is.
+    // In BLAKE3, each left subtree is the largest possible power of two. Pairing neighbours and promoting an odd last
+    // value unchanged builds exactly that tree.
     while level.len() > 2 {
         let pairs = level.chunks(2);
         level = pairs
@@ -172,34 +174,34 @@ fn merged(keys: &VaultKeys, values: &[[u8; HASH_LEN]]) -> Option<ChunkId> {
 #[must_use]
 pub fn compare_aligned(old: &[[u8; HASH_LEN]], new: &[[u8; HASH_LEN]], len: usize) -> Vec<Part> {
     let mut parts = Parts::default();
-    for (at, value) in new.iter().enumerate() {
-        let (start, end) = (at * BLOCK_LEN, len.min((at + 1) * BLOCK_LEN));
-        let is_old = old.len() == new.len() && old.get(at) == Some(value);
+    for (index, value) in new.iter().enumerate() {
+        let (start, end) = (index * BLOCK_LEN, len.min((index + 1) * BLOCK_LEN));
+        let is_old = old.len() == new.len() && old.get(index) == Some(value);
         parts.add(is_old.then_some((0, start)), start..end);
     }
     parts.0
 }
 
-/// Searches a new segment for blocks of old ones, which may have moved.
+/// Searches a new segment for blocks of old segments, which may have moved.
 ///
 /// # Errors
-/// `Primitive` when the matcher refuses its own signatures.
+/// `Primitive` if the rsync matcher rejects its own signatures.
 pub fn compare_shifted(keys: &VaultKeys, old: &[&Signature], new: &[u8]) -> Result<Vec<Part>, RepoError> {
     const FAILED: RepoError = RepoError::Primitive("the rsync matcher");
     let mut serialized = RSYNC_MAGIC.to_vec();
     serialized.extend_from_slice(&(BLOCK_LEN as u32).to_be_bytes());
     serialized.extend_from_slice(&(MD4_LEN as u32).to_be_bytes());
-    let mut places = Vec::new();
+    let mut old_blocks = Vec::new();
     for (segment, signature) in old.iter().enumerate() {
         if let Signature::Shifted { rsync, strong } = signature {
             serialized.extend_from_slice(rsync);
             let blocks = strong.iter().enumerate();
-            places.extend(blocks.map(|(at, hash)| (segment, at * BLOCK_LEN, hash)));
+            old_blocks.extend(blocks.map(|(at, hash)| (segment, at * BLOCK_LEN, hash)));
         }
     }
     #[expect(
         clippy::disallowed_methods,
-        reason = "the head is ours, and what follows was authenticated when it was read"
+        reason = "the header is built here, and the rest was authenticated when it was read"
     )]
     let signature = Rsync::deserialize(serialized).map_err(|_| FAILED)?;
     let index: IndexedSignature<'_> = signature.index();
@@ -217,8 +219,8 @@ pub fn compare_shifted(keys: &VaultKeys, old: &[&Signature], new: &[u8]) -> Resu
                 for block in 0..len / BLOCK_LEN {
                     let range = at..at + BLOCK_LEN;
                     let bytes = new.get(range.clone()).ok_or(FAILED)?;
-                    let place = places.get(offset / BLOCK_LEN + block);
-                    let confirmed = place.filter(|(_, _, hash)| keys.data_id(bytes).0 == **hash);
+                    let old_block = old_blocks.get(offset / BLOCK_LEN + block);
+                    let confirmed = old_block.filter(|(_, _, hash)| keys.data_id(bytes).0 == **hash);
                     parts.add(confirmed.map(|(segment, offset, _)| (*segment, *offset)), range);
                     at += BLOCK_LEN;
                 }
@@ -228,31 +230,31 @@ pub fn compare_shifted(keys: &VaultKeys, old: &[&Signature], new: &[u8]) -> Resu
     if at == new.len() { Ok(parts.0) } else { Err(FAILED) }
 }
 
-/// Parts as they are found; neighbours that continue each other become one.
+/// Collects parts, merging contiguous neighbours.
 #[derive(Default)]
 struct Parts(Vec<Part>);
 
 impl Parts {
     fn add(&mut self, old: Option<(usize, usize)>, range: Range<usize>) {
-        let more = range.len() as u32;
-        if more == 0 {
+        let added_len = range.len() as u32;
+        if added_len == 0 {
             return;
         }
         match (self.0.last_mut(), old) {
-            (Some(Part::New { len, .. }), None) => *len += more,
+            (Some(Part::New { len, .. }), None) => *len += added_len,
             (Some(Part::Old { segment, offset, len }), Some((number, from)))
                 if *segment == number && (*offset + *len) as usize == from =>
             {
-                *len += more;
+                *len += added_len;
             }
             (_, None) => self.0.push(Part::New {
                 offset: range.start as u32,
-                len: more,
+                len: added_len,
             }),
             (_, Some((segment, offset))) => self.0.push(Part::Old {
                 segment,
                 offset: offset as u32,
-                len: more,
+                len: added_len,
             }),
         }
     }
@@ -263,7 +265,7 @@ enum Command {
     Copy { offset: usize, len: usize },
 }
 
-/// The commands of a delta in librsync's format. Yields `None` once it makes no sense.
+/// Iterates over the commands of a delta in librsync's format. Yields a `None` item at the first malformed command.
 struct Commands<'d> {
     rest: &'d [u8],
     ended: bool,
@@ -275,6 +277,7 @@ impl<'d> Commands<'d> {
         Some(Self { rest, ended: false })
     }
 
+    /// Reads a big-endian number of `1 << class` bytes.
     fn number(&mut self, class: u8) -> Option<usize> {
         let (bytes, rest) = self.rest.split_at_checked(1 << class)?;
         self.rest = rest;

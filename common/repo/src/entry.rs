@@ -1,4 +1,4 @@
-//! One directory entry: what a snapshot knows about a file, directory, link or device.
+//! Directory entries: the metadata that a snapshot stores for a file, directory, link or device, and its encoding.
 
 pub(crate) mod attributes;
 pub(crate) mod exclusions;
@@ -15,9 +15,9 @@ use holdfast_core::{
     limits::{CHUNK_MAX, FILE_NAME_MAX},
 };
 
-/// Most chunks that stand in the directory itself; files with more get a node of their own.
+/// Maximum number of chunks stored inline in a directory entry. A file with more gets its own node.
 pub const INLINE_CHUNKS_MAX: usize = 8;
-/// Longest target of a symbolic link: PATH_MAX on Linux.
+/// Maximum length of a symbolic link's target: `PATH_MAX` on Linux.
 const SYMLINK_MAX: usize = 4096;
 
 /// Seconds and nanoseconds since 1970-01-01 UTC, as the file system gives them.
@@ -30,7 +30,7 @@ pub struct Timestamp {
 }
 
 impl Timestamp {
-    /// In milliseconds; 0 before 1970.
+    /// Returns the time in Unix milliseconds, or 0 if it is before 1970.
     #[must_use]
     pub fn unix_millis(self) -> u64 {
         u64::try_from(self.secs).map_or(0, |secs| {
@@ -40,70 +40,70 @@ impl Timestamp {
     }
 }
 
-/// A data chunk and how long its content is.
+/// A reference to a data chunk, with its length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkRef {
-    /// The chunk.
+    /// The chunk's ID.
     pub id: ChunkId,
-    /// Raw bytes.
+    /// The uncompressed length in bytes.
     pub len: u32,
 }
 
-/// How a file was cut; recorded, and kept for its later versions.
+/// How a file was split into chunks. Later versions of the file use the same strategy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Strategy {
     /// Content-defined boundaries.
     #[default]
     ContentDefined,
-    /// Segments of `limits::SEGMENT_LEN`.
+    /// Fixed-length segments of `limits::SEGMENT_LEN` bytes.
     Fixed,
 }
 
 /// A file's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
-    /// The chunks themselves, at most `INLINE_CHUNKS_MAX` (8); none for an empty file.
+    /// The file's chunks, at most `INLINE_CHUNKS_MAX` (8). Empty for an empty file.
     Inline(Vec<ChunkRef>),
     /// The top file node.
     Node(ChunkId),
 }
 
-/// What an entry is, with what only that kind has.
+/// The type of an entry, with its type-specific data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EntryKind {
     /// A regular file.
     File {
-        /// Bytes of content.
+        /// The size in bytes.
         size: u64,
-        /// How it was cut.
+        /// How the file was split into chunks.
         strategy: Strategy,
-        /// Where its content is.
+        /// The reference to the content.
         content: Content,
     },
     /// A directory.
     Dir {
-        /// Its top node.
+        /// The directory's top node.
         node: ChunkId,
-        /// Regular files in and below it.
+        /// Number of regular files in the directory and its subdirectories.
         files: u64,
-        /// Their bytes together.
+        /// Total size of those files.
         bytes: u64,
     },
     /// A symbolic link.
     Symlink {
-        /// Where it points; any bytes.
+        /// The link target, as raw bytes.
         target: Vec<u8>,
     },
     /// A named pipe.
     Fifo,
     /// A character device.
     CharDevice {
-        /// Its number as the kernel encodes it.
+        /// The device number, as the kernel encodes it.
         rdev: u64,
     },
     /// A block device.
     BlockDevice {
-        /// Its number as the kernel encodes it.
+        /// The device number, as the kernel encodes it.
         rdev: u64,
     },
 }
@@ -111,27 +111,27 @@ pub enum EntryKind {
 /// One entry of a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Any bytes but `/` and NUL; not `.` or `..`. Empty only for the root of a tree.
+    /// The file name: any bytes except `/` and NUL, and not `.` or `..`. Empty only for the root of a tree.
     pub name: Vec<u8>,
     /// Permission bits, with set-uid, set-gid and sticky.
     pub mode: u32,
-    /// Owner.
+    /// The owner's UID.
     pub uid: u32,
-    /// Group.
+    /// The group's GID.
     pub gid: u32,
-    /// Last change of content.
+    /// The time of the last modification.
     pub mtime: Timestamp,
-    /// Last change of the inode: tells a changed file from an unchanged one, is never restored.
+    /// The time of the last inode change. It is used to detect changed files, and is never restored.
     pub ctime: Timestamp,
-    /// Inode number, likewise.
+    /// The inode number. Like `ctime`, it is used to detect changes and is never restored.
     pub inode: u64,
     /// The file could not be read in a consistent state and is stored as it was read.
     pub changed_while_read: bool,
-    /// The file system stored less than its length: blocks of zeros come back as holes.
+    /// The file occupied less space than its length. Blocks of zeros are restored as holes.
     pub is_sparse: bool,
-    /// What only that kind of entry has.
+    /// The type and its type-specific data.
     pub kind: EntryKind,
-    /// What few entries have: extended attributes, further names, flags.
+    /// Uncommon metadata: extended attributes, hard links and flags.
     pub attributes: Option<Box<Attributes>>,
 }
 
@@ -154,7 +154,7 @@ const FLAG_SPARSE: u64 = 2;
 const FLAGS_KNOWN: u64 = FLAG_CHANGED | FLAG_SPARSE;
 
 impl Entry {
-    /// Whether a name may stand in a directory.
+    /// Whether `name` is a valid name for a directory entry.
     #[must_use]
     pub fn is_safe_name(name: &[u8]) -> bool {
         !name.is_empty()
@@ -164,13 +164,13 @@ impl Entry {
             && !name.iter().any(|byte| matches!(byte, 0 | b'/'))
     }
 
-    /// What only the own entry of a tree has, to be filled in.
+    /// Returns the attributes of a tree's root entry for modification, creating them if necessary.
     pub fn tree_attributes(&mut self) -> &mut TreeAttributes {
         let attributes = self.attributes.get_or_insert_default();
         attributes.of_tree.get_or_insert_default()
     }
 
-    /// Bytes of a regular file, 0 for anything else.
+    /// Returns the size of a regular file, or 0 for other types.
     #[must_use]
     pub fn size(&self) -> u64 {
         if let EntryKind::File { size, .. } = self.kind {
@@ -180,8 +180,8 @@ impl Entry {
         }
     }
 
-    /// Whether a reader would take this entry back. Checked before anything is written: an entry that no
-    /// reader accepts would make its whole directory unreadable, and nobody would know until a restore.
+    /// Checks that a reader would accept this entry. Writers check first, because an invalid entry would make its whole
+    /// directory unreadable, and that would go unnoticed until a restore.
     pub(crate) fn check(&self) -> Result<(), RepoError> {
         let bad = |why| Err(malformed("a directory entry", why));
         if self.mode > MODE_MAX {
@@ -280,8 +280,8 @@ impl Entry {
         Attributes::encode_into(self.attributes.as_deref(), out);
     }
 
-    /// Reads one entry; takes its links from the front of `links`. Names are as long as the node's version allows, and
-    /// empty where `name_max` is 0: a tree's own entry has none.
+    /// Decodes one entry, and takes its links from the front of `links`. `name_max` is the name length that the node's
+    /// version allows, or 0 for a tree's root entry, which has no name.
     pub(crate) fn decode(
         reader: &mut Reader<'_>,
         links: &mut std::slice::Iter<'_, Link>,
@@ -414,7 +414,7 @@ fn decode_file(
     })
 }
 
-/// Whether a chunk may be that long.
+/// Whether `len` is a valid chunk length.
 pub(crate) fn is_chunk_len(len: u32) -> bool {
     (1..=CHUNK_MAX as u64).contains(&u64::from(len))
 }
@@ -423,7 +423,7 @@ fn sums_to(chunks: &[ChunkRef], size: u64) -> bool {
     chunks.iter().map(|chunk| u64::from(chunk.len)).sum::<u64>() == size
 }
 
-/// The next link, which must be of the kind that the payload says.
+/// Takes the next link, which must be a node link exactly if `is_node` is set.
 pub(crate) fn next_link(
     reader: &Reader<'_>,
     links: &mut std::slice::Iter<'_, Link>,

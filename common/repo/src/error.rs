@@ -1,33 +1,33 @@
-//! What can be wrong with stored bytes or with a request to make them.
+//! Errors from encoding and decoding repository objects.
 
 use holdfast_core::{ChunkId, ErrorKind, HasKind};
 
-/// Errors of the engine. None carries content, keys or names from inside a snapshot.
+/// An error of the repository engine. It never contains content, keys or names from inside a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RepoError {
-    /// Bytes that are not of the format, or not all of it.
+    /// The bytes are invalid or truncated.
     #[error("{what} is damaged: {why}")]
     Malformed {
-        /// The structure that was read.
+        /// The structure that was being read.
         what: &'static str,
-        /// What is wrong with it.
+        /// The defect.
         why: &'static str,
     },
-    /// Authentication failed: the bytes or the key are not the ones that were sealed.
+    /// Authenticated decryption failed: the blob is corrupt or the key is wrong.
     #[error("blob {0} cannot be decrypted: it is corrupt or the key is wrong")]
     NotAuthentic(ChunkId),
-    /// The content opened, but is not what the id names.
+    /// The blob was decrypted, but its content does not match its ID.
     #[error("the content of blob {0} does not match its ID")]
     WrongContent(ChunkId),
-    /// A signature or MAC does not hold.
+    /// A signature or MAC is invalid.
     #[error("{what} failed authentication: {why}")]
     Forged {
-        /// The object.
+        /// The object that was being verified.
         what: &'static str,
         /// Which check failed.
         why: &'static str,
     },
-    /// A key that this vault's keyring does not hold.
+    /// The vault's keyring lacks the required epoch key.
     #[error(
         "{text} {number}, which the client or agent that reads it does not have; see `holdfastctl key status`",
         text = RepoError::UNKNOWN_KEY
@@ -36,31 +36,31 @@ pub enum RepoError {
         /// Number of the epoch key.
         number: u32,
     },
-    /// Written by a newer version in a way that must not be guessed at.
+    /// The data was written by a newer version, in a format that this version cannot safely interpret.
     #[error("{what} needs a newer version of this program (version {version}, flags {flags:#06x})")]
     TooNew {
-        /// The structure.
+        /// The structure that was being read.
         what: &'static str,
-        /// Its version.
+        /// The structure's version.
         version: u16,
-        /// Its must-understand bits.
+        /// The structure's must-understand bits.
         flags: u16,
     },
-    /// A bound of `holdfast_core::limits` would be passed.
+    /// A limit from `holdfast_core::limits` would be exceeded.
     #[error("{what} would exceed the limit of {limit}")]
     TooLarge {
-        /// What.
+        /// The object or quantity that is too large.
         what: &'static str,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
-    /// The compressor or the cipher refused; does not depend on the data's meaning.
+    /// A primitive such as the compressor or cipher failed, regardless of the data's meaning.
     #[error("{0} failed")]
     Primitive(&'static str),
 }
 
 impl RepoError {
-    /// How the message of [`Self::UnknownKey`] begins.
+    /// The prefix of the message of [`Self::UnknownKey`].
     pub const UNKNOWN_KEY: &str = "the data is encrypted with key epoch";
 }
 
@@ -77,7 +77,7 @@ impl HasKind for RepoError {
     }
 }
 
-/// Short form for decoders.
+/// Builds a `Malformed` error.
 pub(crate) const fn malformed(what: &'static str, why: &'static str) -> RepoError {
     RepoError::Malformed { what, why }
 }

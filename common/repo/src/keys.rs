@@ -1,4 +1,4 @@
-//! A vault's keys and what derives from them.
+//! A vault's keys, and the IDs, MACs and subkeys derived from them.
 
 use crate::{
     blob::Kind,
@@ -15,14 +15,14 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 const MAGIC: &[u8; 4] = b"HFVK";
 const VERSION: u16 = 1;
-/// Most generations or epochs of one vault: a rotation a month for 75 years, and both lists together
-/// still fit a key object (`limits::KEY_OBJECT_MAX`).
+/// Maximum number of generations or epochs in a vault. This allows monthly rotation for 75 years, and both lists
+/// together still fit in a key object (`limits::KEY_OBJECT_MAX`).
 const KEYS_MAX: usize = 900;
-/// Bytes of one numbered key as encoded.
+/// Encoded size of one numbered key.
 const KEY_ENCODED_LEN: usize = 33;
 
-/// The keys of one vault: generations of the key that names chunks, and the epoch keys that seal
-/// blobs. The newest of each is used for writing, all of them for reading.
+/// The keys of one vault: generations of the ID key, from which chunk IDs are computed, and the epoch keys, which seal
+/// blobs. The newest of each is used for writing, and all of them for reading.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
 pub struct VaultKeys {
     #[zeroize(skip)]
@@ -67,7 +67,7 @@ struct Key {
     secret: [u8; 32],
 }
 
-/// Keys used for every chunk, derived once.
+/// Keys that are derived once from the ID key, because they are used for every chunk.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop, Default)]
 struct Derived {
     data: [u8; 32],
@@ -92,10 +92,10 @@ impl Derived {
 }
 
 impl VaultKeys {
-    /// New keys for a new vault: generation 1, epoch 1.
+    /// Generates the keys of a new vault: generation 1, epoch 1.
     ///
     /// # Errors
-    /// When the system gives no random bytes.
+    /// If the random number generator fails.
     pub fn generate(vault: VaultId) -> Result<Self, RepoError> {
         let mut id_key = Key {
             number: 1,
@@ -111,7 +111,7 @@ impl VaultKeys {
         Ok(Self::assemble(vault, vec![id_key], vec![epoch]))
     }
 
-    /// Fixed keys, for golden files and tests: never for data that matters.
+    /// Builds keys from fixed secrets, for golden files and tests. Never use them for real data.
     #[must_use]
     pub fn from_secrets(vault: VaultId, id_key: [u8; 32], epoch: [u8; 32]) -> Self {
         Self::assemble(
@@ -184,7 +184,7 @@ impl VaultKeys {
         }
     }
 
-    /// The secret form that grants and key objects carry.
+    /// Encodes the keys, including their secrets, for grants and key objects.
     #[must_use]
     pub fn encode(&self) -> Zeroizing<Vec<u8>> {
         let epochs = self.epochs.read();
@@ -203,10 +203,10 @@ impl VaultKeys {
         out
     }
 
-    /// Reads the secret form.
+    /// Decodes the output of `encode`.
     ///
     /// # Errors
-    /// `Malformed` for anything that `encode` does not write; `TooNew` for later versions.
+    /// `Malformed` for invalid input; `TooNew` for a later version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RepoError> {
         let mut reader = Reader::new("a vault key", bytes);
         if reader.take(4)? != MAGIC {
@@ -239,18 +239,18 @@ impl VaultKeys {
         self.epochs.read().last().map_or(0, |key| key.number)
     }
 
-    /// The id of a data chunk.
+    /// Computes the ID of a data chunk.
     #[must_use]
     pub fn data_id(&self, content: &[u8]) -> ChunkId {
         ChunkId(*blake3::keyed_hash(&self.derived.data, content).as_bytes())
     }
 
-    /// The key of data ids, for who computes parts of that hash.
+    /// Returns the key for data IDs, for callers that compute subtrees of that hash.
     pub(crate) fn data_key(&self) -> &[u8; 32] {
         &self.derived.data
     }
 
-    /// Binds a stored signature to its segment.
+    /// Computes the MAC that binds a stored signature to its segment.
     pub(crate) fn signature_mac(&self, segment: &ChunkId, signature: &[u8]) -> [u8; 32] {
         let key = blake3::derive_key("holdfast v1 segment signature", &self.derived.data);
         let mut hasher = blake3::Hasher::new_keyed(&key);
@@ -259,7 +259,7 @@ impl VaultKeys {
         *hasher.finalize().as_bytes()
     }
 
-    /// The id of a node: covers its links section and its payload.
+    /// Computes the ID of a node from its link section and payload.
     #[must_use]
     pub fn node_id(&self, kind: Kind, links_section: &[u8], payload: &[u8]) -> ChunkId {
         let key = if kind == Kind::Dir {
@@ -274,34 +274,34 @@ impl VaultKeys {
         ChunkId(*hasher.finalize().as_bytes())
     }
 
-    /// Every id that the content may have been given, newest generation first.
+    /// Whether `id` matches the content under any generation of the ID key. The newest is tried first.
     pub(crate) fn matches_id(&self, kind: Kind, id: &ChunkId, links_section: &[u8], payload: &[u8]) -> bool {
-        let of = |keys: &Self| match kind {
+        let id_under = |keys: &Self| match kind {
             Kind::Data => keys.data_id(payload),
             Kind::File | Kind::Dir => keys.node_id(kind, links_section, payload),
         };
-        if of(self) == *id {
+        if id_under(self) == *id {
             return true;
         }
         let older = self.id_keys.iter().rev().skip(1);
         older
             .map(|key| Self::assemble(self.vault, vec![key.clone()], Vec::new()))
-            .any(|keys| of(&keys) == *id)
+            .any(|keys| id_under(&keys) == *id)
     }
 
-    /// Whether data content belongs to an id, of any generation.
+    /// Whether `id` is the ID of the data chunk `content` under any generation.
     #[must_use]
     pub fn is_content(&self, id: &ChunkId, content: &[u8]) -> bool {
         self.matches_id(Kind::Data, id, &[], content)
     }
 
-    /// Key from which the chunker's gear table derives.
+    /// Returns the key from which the chunker's gear table is derived.
     #[must_use]
     pub fn gear_key(&self) -> &[u8; 32] {
         &self.derived.gear
     }
 
-    /// MAC of a root object's bytes: only holders of the vault's key can make one.
+    /// Computes the MAC of a root object, which only holders of the vault's key can do.
     #[must_use]
     pub(crate) fn root_mac(&self, bytes: &[u8]) -> [u8; 32] {
         *blake3::keyed_hash(&self.derived.mac, bytes).as_bytes()
@@ -316,8 +316,8 @@ impl VaultKeys {
         })
     }
 
-    /// MAC over an agent's public keys, by which clients tell them from keys that a captured
-    /// controller slipped in.
+    /// Computes a MAC over an agent's public keys. Clients use it to detect keys substituted by a compromised
+    /// controller.
     #[must_use]
     pub fn endorse(&self, signing_key: &[u8], sealing_key: &[u8]) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_keyed(&self.derived.endorse);
@@ -327,7 +327,7 @@ impl VaultKeys {
         *hasher.finalize().as_bytes()
     }
 
-    /// Whether an endorsement holds.
+    /// Whether `mac` is a valid endorsement of these public keys.
     #[must_use]
     pub fn is_endorsed(&self, signing_key: &[u8], sealing_key: &[u8], mac: &[u8]) -> bool {
         <[u8; 32]>::try_from(mac).is_ok_and(|mac| {
@@ -335,8 +335,8 @@ impl VaultKeys {
         })
     }
 
-    /// The key of one blob: one key for one content, so that a random nonce never repeats under it
-    /// in practice and blobs can move between packs.
+    /// Derives the key of one blob. Each content has its own key, so a random nonce practically never repeats under it,
+    /// and blobs can move between packs.
     pub(crate) fn blob_key(&self, epoch: u32, id: &[u8; 32]) -> Result<Zeroizing<[u8; 32]>, RepoError> {
         self.subkey(epoch, b"blob", id)
     }

@@ -1,7 +1,7 @@
 //! The repository engine: chunking, hashing, compression, sealing, packs, trees and roots.
 //!
-//! Pure: no I/O, no network, no clock and no threads of its own. `FORMAT.md` beside this crate
-//! gives every byte of what it writes.
+//! The crate is pure: it has no I/O, network, clock or threads. `FORMAT.md` in its directory specifies every byte that
+//! it writes.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

@@ -1,4 +1,4 @@
-//! What directory and file nodes have in common: a draft to be sealed, and the payload's head.
+//! Code shared by directory and file nodes: the unsealed draft and the payload header.
 
 pub(crate) mod directory;
 pub(crate) mod file;
@@ -13,14 +13,14 @@ use crate::{
 };
 use holdfast_core::{ChunkId, limits::NODE_LINKS_MAX};
 
-/// Version of the payloads.
+/// The base version of node payloads.
 pub(crate) const NODE_VERSION: u8 = 1;
-/// Version of a directory's nodes in which a name is longer than `limits::SHORT_NAME_MAX`. All others keep the first one,
-/// and with it their ids.
+/// The version of directory nodes that contain a name longer than `limits::SHORT_NAME_MAX`. All other nodes keep
+/// version 1, so their IDs do not change.
 pub(crate) const LONG_NAMES_VERSION: u8 = 2;
-/// A node that lists content.
+/// The shape of a node that lists content.
 pub(crate) const LEAF: u8 = 0;
-/// A node that lists further nodes of the same kind.
+/// The shape of a node that lists child nodes of the same kind.
 pub(crate) const INDEX: u8 = 1;
 
 /// A node with its id, not yet sealed.
@@ -30,7 +30,7 @@ pub struct NodeDraft {
     pub id: ChunkId,
     /// Directory or file.
     pub kind: Kind,
-    /// What it links to, in the order of use.
+    /// The node's links, in the order in which the payload uses them.
     pub links: Links,
     /// The encoded payload.
     pub payload: Vec<u8>,
@@ -52,9 +52,9 @@ impl NodeDraft {
 /// A decoded node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Node {
-    /// Of a directory.
+    /// A directory node.
     Dir(DirNode),
-    /// Of a file.
+    /// A file node.
     File(FileNode),
 }
 
@@ -72,13 +72,14 @@ impl Node {
     }
 }
 
-/// Begins a payload.
+/// Appends a payload header.
 pub(crate) fn put_head(out: &mut Vec<u8>, version: u8, shape: u8, count: usize) {
     out.extend_from_slice(&[version, shape]);
     put_varint(out, count as u64);
 }
 
-/// Reads what [`put_head`] wrote, up to a version: that, shape and count.
+/// Reads a header written by [`put_head`], accepting versions up to `newest`. Returns the version, shape and entry
+/// count.
 pub(crate) fn read_head(reader: &mut Reader<'_>, newest: u8) -> Result<(u8, u8, usize), RepoError> {
     let version = reader.u8()?;
     if !(NODE_VERSION..=newest).contains(&version) {

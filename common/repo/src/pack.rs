@@ -1,4 +1,4 @@
-//! Packs: files of blobs of one vault, verifiable by anyone without a key.
+//! Packs: files that hold blobs of one vault. They can be verified without a key.
 
 use crate::{
     blob::{BLOB_MAX, BlobHeader, FIXED_LEN, Kind},
@@ -13,33 +13,33 @@ use holdfast_core::{
 
 /// First bytes of a pack.
 pub const MAGIC: [u8; 8] = *b"HFPACK\0\x01";
-/// First bytes of its directory.
+/// The first bytes of a pack's directory.
 pub const DIRECTORY_MAGIC: [u8; 8] = *b"HFPDIR\0\x01";
-/// Bytes before the first blob.
+/// Size of the header before the first blob.
 pub const HEADER_LEN: usize = 32;
-/// Bytes of one directory entry.
+/// Size of one directory entry.
 pub const ENTRY_LEN: usize = 64;
-/// Bytes before the first directory entry.
+/// Size of the directory header before the first entry.
 pub const DIRECTORY_HEADER_LEN: usize = 16;
-/// Bytes behind the directory: its offset, the pack's length, the pack's hash.
+/// Size of the trailer after the directory: the directory offset, the pack's length and the pack's hash.
 pub const TRAILER_LEN: usize = 8 + 8 + 32;
-/// Longest directory: what a reader may have to hold beside a blob.
+/// Maximum size of a directory, which a reader may have to hold in addition to a blob.
 pub const DIRECTORY_MAX: usize = DIRECTORY_HEADER_LEN + PACK_BLOBS_MAX * ENTRY_LEN;
 /// Version of the layout.
 pub const VERSION: u16 = 1;
 
-/// One blob as a pack's directory lists it.
+/// The entry for one blob in a pack's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PackEntry {
-    /// The chunk.
+    /// The chunk's ID.
     pub id: ChunkId,
-    /// Where its header begins, from the start of the pack.
+    /// The offset of the blob's header from the start of the pack.
     pub offset: u32,
-    /// Bytes of header and sealed part.
+    /// The size of the blob: header and sealed part.
     pub len: u32,
-    /// What it is.
+    /// The type of the chunk.
     pub kind: Kind,
-    /// How many links its header holds.
+    /// Number of links in the blob's header.
     pub links: u16,
     /// First half of the BLAKE3 hash of the whole blob.
     pub check: [u8; 16],
@@ -67,7 +67,7 @@ pub struct PackWriter {
 }
 
 impl PackWriter {
-    /// An empty pack of that vault. `buffer` is emptied and used, to save the allocation.
+    /// Starts an empty pack for `vault`. `buffer` is cleared and reused to avoid an allocation.
     #[must_use]
     pub fn new(vault: VaultId, mut buffer: Vec<u8>) -> Self {
         buffer.clear();
@@ -82,7 +82,7 @@ impl PackWriter {
         }
     }
 
-    /// Makes room at once for what is known to come.
+    /// Reserves capacity for a pack of `bytes` bytes in total.
     pub fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes.saturating_sub(self.bytes.len()));
     }
@@ -100,10 +100,10 @@ impl PackWriter {
         );
     }
 
-    /// Adds a blob verbatim, as when packs are rewritten without keys.
+    /// Adds an encoded blob unchanged, which allows packs to be rewritten without keys.
     ///
     /// # Errors
-    /// `Malformed` when it is not exactly one blob; `TooLarge` when no reader would take the pack.
+    /// `Malformed` if the input is not exactly one blob; `TooLarge` if the pack would exceed its limits.
     pub fn push_verbatim(&mut self, blob: &[u8]) -> Result<(), RepoError> {
         let header = BlobHeader::decode(blob)?;
         if header.blob_len() != blob.len() {
@@ -135,25 +135,25 @@ impl PackWriter {
         });
     }
 
-    /// Whether nothing was added.
+    /// Whether the pack has no blobs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Bytes so far.
+    /// Returns the number of bytes written so far.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether it is time to close it.
+    /// Whether the pack has reached its target size or the maximum number of blobs.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.bytes.len() >= PACK_TARGET || self.entries.len() >= PACK_BLOBS_MAX
     }
 
-    /// Closes the pack: its id and its bytes.
+    /// Appends the directory and trailer, and returns the pack's ID and bytes.
     #[must_use]
     pub fn finish(mut self) -> (PackId, Vec<u8>) {
         let directory_offset = self.bytes.len() as u64;
@@ -199,17 +199,17 @@ fn encode_entry(entry: &PackEntry, out: &mut Vec<u8>) {
 pub struct Trailer {
     /// Where the directory begins.
     pub directory_offset: u64,
-    /// Bytes of the directory with its head.
+    /// The size of the directory, including its header.
     pub directory_len: u64,
-    /// The pack's id as it stands in its last bytes.
+    /// The pack's ID, as recorded in its last bytes.
     pub id: PackId,
 }
 
 impl Trailer {
-    /// Reads the last `TRAILER_LEN` bytes of a pack that is `total` bytes long.
+    /// Decodes the last `TRAILER_LEN` bytes of a pack that is `total` bytes long.
     ///
     /// # Errors
-    /// `Malformed` when they do not fit that length.
+    /// `Malformed` if the trailer is inconsistent with that length.
     pub fn decode(bytes: &[u8], total: u64) -> Result<Self, RepoError> {
         let mut reader = Reader::new("a pack's trailer", bytes);
         let (directory_offset, stated_total) = (reader.u64()?, reader.u64()?);
@@ -236,19 +236,19 @@ impl Trailer {
     }
 }
 
-/// What a pack holds.
+/// The list of blobs in a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PackDirectory {
-    /// Its blobs in the order of their offsets.
+    /// The blobs, ordered by offset.
     pub entries: Vec<PackEntry>,
 }
 
 impl PackDirectory {
-    /// Reads a directory's bytes (from `Trailer::directory_offset`).
+    /// Decodes the directory that starts at `Trailer::directory_offset`.
     ///
     /// # Errors
-    /// `Malformed` for anything but blobs that follow each other without gap or overlap from the
-    /// pack's header to the directory.
+    /// `Malformed` unless the blobs cover the space between the pack's header and the directory without gaps or
+    /// overlaps.
     pub fn decode(bytes: &[u8], directory_offset: u64) -> Result<Self, RepoError> {
         let mut reader = Reader::new("a pack's directory", bytes);
         if reader.array()? != DIRECTORY_MAGIC {
@@ -279,13 +279,13 @@ impl PackDirectory {
         Ok(Self { entries })
     }
 
-    /// Checks a whole pack in memory: header, hash, directory, and that every listed blob's header
-    /// says the same as the directory. No key is needed.
+    /// Verifies an entire pack in memory: its header, hash and directory, and that each blob's header matches its
+    /// directory entry. No key is needed.
     ///
     /// # Errors
-    /// `Malformed` for any damage, `Forged` when the hash is not `id`.
+    /// `Malformed` for any damage, `Forged` if the hash is not `id`.
     pub fn verify(bytes: &[u8], id: PackId, vault: VaultId) -> Result<Self, RepoError> {
-        let body = bytes
+        let trailer_start = bytes
             .len()
             .checked_sub(TRAILER_LEN)
             .ok_or(malformed("a pack", "it is truncated"))?;
@@ -302,9 +302,9 @@ impl PackDirectory {
                 why: "it belongs to another vault",
             });
         }
-        let trailer = Trailer::decode(&bytes[body..], bytes.len() as u64)?;
+        let trailer = Trailer::decode(&bytes[trailer_start..], bytes.len() as u64)?;
         let start = trailer.directory_offset as usize;
-        let directory = Self::decode(&bytes[start..body], trailer.directory_offset)?;
+        let directory = Self::decode(&bytes[start..trailer_start], trailer.directory_offset)?;
         for entry in &directory.entries {
             let blob = &bytes[entry.offset as usize..][..entry.len as usize];
             entry.check_header(&BlobHeader::decode(blob)?, blob)?;
@@ -312,11 +312,11 @@ impl PackDirectory {
         Ok(directory)
     }
 
-    /// Finds blobs by their headers in a pack whose directory or parts are damaged: whatever parses
-    /// and whose sealed part lies whole inside. Their content is still checked when it is opened.
+    /// Scans a damaged pack for blob headers, without using its directory. Returns every blob whose header parses and
+    /// whose sealed part lies entirely within `bytes`. A blob's content is still verified when it is opened.
     #[must_use]
     pub fn salvage(bytes: &[u8]) -> Self {
-        // Nothing longer is a pack, and offsets are 32 bits.
+        // No valid pack is longer, and offsets have 32 bits.
         let bytes = &bytes[..bytes.len().min(PACK_MAX)];
         let mut entries = Vec::new();
         let mut at = HEADER_LEN;
@@ -352,12 +352,12 @@ impl PackDirectory {
 
 impl PackEntry {
     fn check_header(&self, header: &BlobHeader, blob: &[u8]) -> Result<(), RepoError> {
-        let same = header.id == self.id
+        let is_match = header.id == self.id
             && header.kind == self.kind
             && header.links.0.len() == usize::from(self.links)
             && header.blob_len() == self.len as usize
             && self.matches(blob);
-        if same {
+        if is_match {
             Ok(())
         } else {
             Err(malformed("a pack", "a blob does not match the directory"))
@@ -382,7 +382,7 @@ fn decode_entry(reader: &mut Reader<'_>) -> Result<PackEntry, RepoError> {
     })
 }
 
-/// The vault that a pack's header names.
+/// Returns the vault ID in a pack's header.
 ///
 /// # Errors
 /// `Malformed` or `TooNew`.
@@ -410,7 +410,7 @@ pub fn pack_vault(bytes: &[u8]) -> Result<VaultId, RepoError> {
 /// Bytes at the start of a pack that [`first_epoch`] needs.
 pub const FIRST_EPOCH_END: usize = HEADER_LEN + 16;
 
-/// The key epoch of a pack's first blob; none if the bytes are too short or no blob starts there.
+/// Returns the key epoch of a pack's first blob, or `None` if `bytes` is too short or no blob starts there.
 #[must_use]
 pub fn first_epoch(bytes: &[u8]) -> Option<u32> {
     let blob = bytes.get(HEADER_LEN..FIRST_EPOCH_END)?;
@@ -473,15 +473,15 @@ mod tests {
     fn blobs_behind_damage_are_salvaged() {
         let contents: Vec<_> = (0..5_u8).map(|i| vec![i; 100]).collect();
         let (id, mut bytes) = pack(&contents);
-        let whole = PackDirectory::verify(&bytes, id, VAULT).unwrap();
-        bytes[whole.entries[1].offset as usize + 20] ^= 1;
+        let intact = PackDirectory::verify(&bytes, id, VAULT).unwrap();
+        bytes[intact.entries[1].offset as usize + 20] ^= 1;
         bytes.truncate(bytes.len() - 100);
         let found: Vec<_> = PackDirectory::salvage(&bytes)
             .entries
             .iter()
             .map(|entry| entry.id)
             .collect();
-        let expected: Vec<_> = [0, 2, 3, 4].iter().map(|i| whole.entries[*i].id).collect();
+        let expected: Vec<_> = [0, 2, 3, 4].iter().map(|i| intact.entries[*i].id).collect();
         assert_eq!(found, expected);
     }
 

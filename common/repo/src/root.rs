@@ -1,5 +1,7 @@
-//! Roots: the signed beginning of a snapshot. What controllers need is in the clear; the rest is
-//! sealed; a MAC shows that a holder of the vault's key made it, a signature which agent.
+//! Root objects: the signed entry point of a snapshot.
+//!
+//! The fields that controllers need are in cleartext, and the rest is sealed. A MAC proves that a holder of the vault's
+//! key created the root, and a signature identifies the agent.
 
 mod owners;
 
@@ -33,37 +35,37 @@ pub const VERSION: u16 = 1;
 const MAC_LEN: usize = 32;
 const SIGNATURE_LEN: usize = 64;
 const NAME_MAX: usize = 63;
-/// Longest path of a tree: PATH_MAX on Linux.
+/// Maximum length of a tree's path: `PATH_MAX` on Linux.
 const PATH_MAX: usize = 4096;
-/// Most trees of one source.
+/// Maximum number of trees in one source.
 const TREES_MAX: usize = 1024;
-/// Bits of the clear flags.
+/// Bits of the flags in the public part.
 const FLAG_PARTIAL: u16 = 1;
 const FLAG_JOURNAL: u16 = 2;
 /// Flags that this version understands.
 const FLAGS_KNOWN: u16 = FLAG_PARTIAL | FLAG_JOURNAL;
 
-/// An Ed25519 key that signs roots. Debug output hides it.
+/// An Ed25519 key that signs roots. Its `Debug` output omits the key.
 pub struct SigningKey {
     pair: Ed25519KeyPair,
     pkcs8: Zeroizing<Vec<u8>>,
 }
 
 impl SigningKey {
-    /// A new key.
+    /// Generates a new key.
     ///
     /// # Errors
-    /// When the system gives no random bytes.
+    /// If the random number generator fails.
     pub fn generate() -> Result<Self, RepoError> {
         let document =
             Ed25519KeyPair::generate_pkcs8(&aws_lc_rs::rand::SystemRandom::new()).map_err(|_| bad_key())?;
         Self::from_pkcs8(document.as_ref())
     }
 
-    /// Reads the stored form.
+    /// Parses a key in PKCS #8 format.
     ///
     /// # Errors
-    /// When it is not an Ed25519 key.
+    /// If it is not an Ed25519 key.
     pub fn from_pkcs8(bytes: &[u8]) -> Result<Self, RepoError> {
         let pair = Ed25519KeyPair::from_pkcs8(bytes).map_err(|_| bad_key())?;
         Ok(Self {
@@ -72,13 +74,13 @@ impl SigningKey {
         })
     }
 
-    /// The form to store (secret).
+    /// Returns the secret key in PKCS #8 format, for storage.
     #[must_use]
     pub fn pkcs8(&self) -> &[u8] {
         &self.pkcs8
     }
 
-    /// The public half.
+    /// Returns the public key.
     #[must_use]
     pub fn public(&self) -> [u8; 32] {
         let mut public = [0; 32];
@@ -97,33 +99,33 @@ impl std::fmt::Debug for SigningKey {
     }
 }
 
-/// What everyone may see of a snapshot.
+/// The public part of a root, readable without keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RootClear {
-    /// The vault its chunks are in.
+    /// The vault that holds the snapshot's chunks.
     pub vault: VaultId,
-    /// The snapshot.
+    /// The snapshot's ID.
     pub snapshot: SnapshotId,
     /// The source.
     pub source: SourceRef,
-    /// 1, 2, 3 … of this source.
+    /// The sequence number within the source, from 1.
     pub sequence: u64,
     /// BLAKE3 of the previous root object of this source; zeros for the first.
     pub previous: [u8; 32],
-    /// When the run began.
+    /// When the backup began.
     pub started_at: UnixMillis,
-    /// When its content was complete.
+    /// When the snapshot's content was complete.
     pub finished_at: UnixMillis,
     /// Some of the source could not be read.
     pub partial: bool,
-    /// A page of the source's journal, not a snapshot: its trees are the files of that page. Pages have numbers and a
-    /// chain of their own.
+    /// Whether this root is a page of the source's journal rather than a snapshot. Its trees are then the files of that
+    /// page. Pages have their own sequence numbers and hash chain.
     pub is_journal: bool,
     /// Ed25519 public key of the agent that signed it.
     pub signer: [u8; 32],
     /// The epoch key that seals the private part.
     pub epoch: u32,
-    /// Links of the private part: where a walk begins.
+    /// The links of the private part, where a tree walk starts.
     pub links: Links,
 }
 
@@ -136,20 +138,20 @@ pub struct RootTree {
     pub entry: Entry,
 }
 
-/// What only holders of the vault's keys see.
+/// The private part of a root, readable only with the vault's keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RootSealed {
-    /// Name of the host as it called itself.
+    /// The host name, as reported by the host.
     pub hostname: Vec<u8>,
     /// The trees, in the order of the source's settings.
     pub trees: Vec<RootTree>,
-    /// Names of the owners that occur, for restores onto other hosts: the first 2048. See [`Self::all_users`].
+    /// User names by UID, for restores onto other hosts. Limited to the first 2048; see [`Self::all_users`].
     pub users: BTreeMap<u32, Vec<u8>>,
-    /// Names of the groups that occur, likewise.
+    /// Group names by GID, with the same limit.
     pub groups: BTreeMap<u32, Vec<u8>>,
 }
 
-/// A root, opened.
+/// A decrypted root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Root {
     /// The public part.
@@ -159,14 +161,14 @@ pub struct Root {
 }
 
 impl Root {
-    /// Makes the root object. `clear.links`, `epoch` and `signer` are filled in here.
+    /// Encodes, seals and signs the root. `clear.links`, `epoch` and `signer` are filled in here.
     ///
     /// # Errors
-    /// `TooLarge` beyond the bound; `Primitive` when a primitive refuses.
+    /// `TooLarge` if the root exceeds a limit; `Primitive` if a cryptographic operation fails.
     pub fn encode(&self, keys: &VaultKeys, signer: &SigningKey) -> Result<Vec<u8>, RepoError> {
         let mut links = Vec::new();
         let mut plain = self.sealed.encode(&mut links);
-        // A root that no reader takes back would lose its snapshot without a sound.
+        // Verify the round trip: a root that readers reject would silently lose its snapshot.
         if RootSealed::decode(&plain, &Links(links.clone()))? != self.sealed {
             return Err(malformed("a root", "it does not read back as it was written"));
         }
@@ -205,10 +207,10 @@ impl Root {
         Ok(out)
     }
 
-    /// Opens a root object: checks signature and MAC before anything in it is believed.
+    /// Verifies the signature and MAC of a root object, and only then decrypts it.
     ///
     /// # Errors
-    /// `Forged` when it was not made by a holder of the vault's key; `Malformed` for damage.
+    /// `Forged` if it was not created by a holder of the vault's key; `Malformed` for damage.
     pub fn open(bytes: &[u8], keys: &VaultKeys) -> Result<Self, RepoError> {
         let (clear, sealed_at) = RootClear::decode_parts(bytes)?;
         let body_len = bytes.len() - MAC_LEN - SIGNATURE_LEN;
@@ -240,7 +242,7 @@ impl Root {
         Ok(Self { clear, sealed })
     }
 
-    /// The hash by which the next root of the source names this one.
+    /// Returns the hash by which the source's next root refers to this one.
     #[must_use]
     pub fn hash(bytes: &[u8]) -> [u8; 32] {
         *blake3::hash(bytes).as_bytes()
@@ -248,8 +250,8 @@ impl Root {
 }
 
 impl RootClear {
-    /// Reads the public part and checks the signature; needs no key. Whether the signer may sign
-    /// for this source is the caller's to know.
+    /// Decodes the public part and verifies the signature, without any key. The caller must check that the signer is
+    /// authorised for this source.
     ///
     /// # Errors
     /// `Malformed` for damage, `TooNew` for later versions, `Forged` for a wrong signature.
@@ -257,7 +259,7 @@ impl RootClear {
         Self::decode_parts(bytes).map(|(clear, _)| clear)
     }
 
-    /// As `decode`; also where the length of the sealed part stands.
+    /// Like `decode`, and also returns the offset of the sealed part's length field.
     fn decode_parts(bytes: &[u8]) -> Result<(Self, usize), RepoError> {
         if bytes.len() > ROOT_MAX {
             return Err(RepoError::TooLarge {
@@ -397,9 +399,8 @@ fn read_name(reader: &mut Reader<'_>) -> Result<Name, RepoError> {
     text.parse().map_err(|_| reader.bad("a name is invalid"))
 }
 
-/// All node ids at which a walk of this root begins.
 impl RootClear {
-    /// Ids of the top nodes.
+    /// Returns the IDs of the top nodes, where a walk of this root starts.
     pub fn top_nodes(&self) -> impl Iterator<Item = ChunkId> + '_ {
         self.links
             .0
@@ -463,11 +464,11 @@ mod tests {
     fn roots_round_trip_and_show_their_links_without_keys() {
         let (root, keys, signer) = sample();
         let bytes = root.encode(&keys, &signer).unwrap();
-        let back = Root::open(&bytes, &keys).unwrap();
-        assert_eq!(back.sealed, root.sealed);
-        assert_eq!(back.clear.signer, signer.public());
+        let opened = Root::open(&bytes, &keys).unwrap();
+        assert_eq!(opened.sealed, root.sealed);
+        assert_eq!(opened.clear.signer, signer.public());
         let clear = RootClear::decode(&bytes).unwrap();
-        assert_eq!(clear, back.clear);
+        assert_eq!(clear, opened.clear);
         assert_eq!(clear.top_nodes().collect::<Vec<_>>(), [ChunkId([8; 32])]);
         assert!(
             !bytes.windows(11).any(|window| window == b"srv/uploads"),
@@ -492,7 +493,10 @@ mod tests {
         let (root, keys, _) = sample();
         let other = VaultKeys::from_secrets(keys.vault(), [9; 32], [3; 32]);
         let forged = root.encode(&other, &SigningKey::generate().unwrap()).unwrap();
-        assert!(RootClear::decode(&forged).is_ok(), "its own signature holds");
+        assert!(
+            RootClear::decode(&forged).is_ok(),
+            "the signature itself is valid"
+        );
         assert!(matches!(
             Root::open(&forged, &keys),
             Err(RepoError::Forged { .. })

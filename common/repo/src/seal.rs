@@ -1,4 +1,5 @@
-//! Compressing and sealing chunks, and the way back: decrypt, bounded decode, check against the id.
+//! Seals chunks into blobs (compress, encrypt) and opens them again (decrypt, decompress within a limit, verify the
+//! ID).
 
 use crate::{
     blob::{BlobHeader, Codec, Kind, Links, NONCE_LEN, RAW_LEN_LEN, TAG_LEN},
@@ -17,18 +18,19 @@ use zstd::{
     zstd_safe::CParameter,
 };
 
-/// Compressed content must save at least this fraction (one in …) to be worth decoding later.
+/// Compression must save more than one byte in this many to be worth the later decompression.
 const WORTH_ONE_IN: usize = 32;
-/// Below this a zstd frame costs more than it saves.
+/// Minimum chunk size for compression. Below it, a zstd frame costs more than it saves.
 const COMPRESS_MIN: usize = 48;
 
-/// What some levels are given instead of zstd's own tables.
+/// Parameters that override zstd's defaults for some levels.
 const TUNED: [(i32, &[CParameter]); 2] = [
-    // For whole segments of databases and images: a table of 16 KiB, which stays in the fastest cache, and matches of 6 bytes
-    // instead of 7. On pages and WAL of PostgreSQL 7 % less time for 0.2 % more bytes, on programs 3 % less for 1.7 % more.
+    // For whole segments of databases and images: a 16 KiB hash table, which fits in the L1 cache, and a minimum match
+    // of 6 bytes instead of 7. This takes 7% less time for 0.2% more output on PostgreSQL pages and WAL, and 3% less
+    // for 1.7% more on executables.
     (1, &[CParameter::HashLog(12), CParameter::MinMatch(6)]),
-    // Its index of short matches looks at 5 bytes and takes 64 KiB, its index of long ones is as large as for large inputs (zstd
-    // makes it smaller for small ones). On source code of all sizes 7 % less time for 0.2 % more bytes.
+    // The short-match index hashes 5 bytes and takes 64 KiB. The long-match index keeps the size used for large inputs,
+    // which zstd would reduce for small ones. This takes 7% less time for 0.2% more output on source code of all sizes.
     (
         3,
         &[
@@ -38,39 +40,39 @@ const TUNED: [(i32, &[CParameter]); 2] = [
         ],
     ),
 ];
-/// Zero gives a parameter back to the level.
+/// A value of zero resets a parameter to the level's default.
 const OF_THE_LEVEL: &[CParameter] = &[
     CParameter::HashLog(0),
     CParameter::ChainLog(0),
     CParameter::MinMatch(0),
 ];
 
-/// Turns chunks into blobs. One per thread: it keeps its compressor and buffers.
+/// Compresses and encrypts chunks into blobs. Use one per thread, because it reuses its compressor and buffers.
 pub struct Sealer {
     keys: Arc<VaultKeys>,
     compressor: Compressor<'static>,
     level: i32,
-    /// Sealed part under construction: nonce, raw length, content, tag.
+    /// The sealed part under construction: nonce, raw length, content and tag.
     scratch: Vec<u8>,
     header: Vec<u8>,
 }
 
-/// A finished blob, borrowed from its sealer until the next one.
+/// A finished blob. It borrows the sealer's buffers until the next blob is sealed.
 #[derive(Debug)]
 pub struct SealedBlob<'a> {
     /// The decoded header.
     pub header: BlobHeader,
-    /// Its encoded form.
+    /// The encoded header.
     pub header_bytes: &'a [u8],
     /// Nonce, ciphertext, tag.
     pub sealed: &'a [u8],
 }
 
 impl Sealer {
-    /// A sealer that compresses at the given zstd level.
+    /// Creates a sealer that compresses at the given zstd level.
     ///
     /// # Errors
-    /// `Primitive` when zstd cannot make a context.
+    /// `Primitive` if zstd cannot create a context.
     pub fn new(keys: Arc<VaultKeys>, level: i32) -> Result<Self, RepoError> {
         let compressor = || -> std::io::Result<_> {
             let mut compressor = Compressor::new(level)?;
@@ -87,10 +89,10 @@ impl Sealer {
         })
     }
 
-    /// The zstd level from the next chunk on.
+    /// Sets the zstd level for subsequent chunks.
     ///
     /// # Errors
-    /// `Primitive` when zstd refuses it.
+    /// `Primitive` if zstd rejects the level.
     pub fn set_level(&mut self, level: i32) -> Result<(), RepoError> {
         if level != self.level {
             let set = self.compressor.set_compression_level(level);
@@ -101,10 +103,10 @@ impl Sealer {
         Ok(())
     }
 
-    /// Seals a data chunk whose id was computed before.
+    /// Seals a data chunk whose ID is already known.
     ///
     /// # Errors
-    /// `TooLarge` beyond the chunk bound; `Primitive` when a primitive refuses.
+    /// `TooLarge` if the chunk exceeds the size limit; `Primitive` if compression or encryption fails.
     pub fn seal_data(&mut self, id: ChunkId, raw: &[u8]) -> Result<SealedBlob<'_>, RepoError> {
         self.seal(Kind::Data, id, Links::default(), raw)
     }
@@ -136,13 +138,13 @@ impl Sealer {
                 limit: NODE_LINKS_MAX,
             });
         }
-        let front = NONCE_LEN + RAW_LEN_LEN;
-        let room = front + zstd::zstd_safe::compress_bound(raw.len()).max(raw.len()) + TAG_LEN;
-        if self.scratch.len() < room {
-            self.scratch.resize(room, 0);
+        let prefix_len = NONCE_LEN + RAW_LEN_LEN;
+        let capacity = prefix_len + zstd::zstd_safe::compress_bound(raw.len()).max(raw.len()) + TAG_LEN;
+        if self.scratch.len() < capacity {
+            self.scratch.resize(capacity, 0);
         }
         let (codec, coded_len) = self.encode(raw)?;
-        let sealed_len = front + coded_len + TAG_LEN;
+        let sealed_len = prefix_len + coded_len + TAG_LEN;
         let header = BlobHeader {
             codec,
             kind,
@@ -154,17 +156,17 @@ impl Sealer {
         };
         self.header.clear();
         header.encode_into(&mut self.header);
-        self.scratch[NONCE_LEN..front].copy_from_slice(&(raw.len() as u32).to_le_bytes());
+        self.scratch[NONCE_LEN..prefix_len].copy_from_slice(&(raw.len() as u32).to_le_bytes());
         let mut nonce = [0; NONCE_LEN];
         rand::fill(&mut nonce).map_err(|_| RepoError::Primitive("the random number generator"))?;
         self.scratch[..NONCE_LEN].copy_from_slice(&nonce);
         let key = self.keys.blob_key(header.epoch, id.as_bytes())?;
-        let (body, tag_room) =
+        let (body, tag_slot) =
             self.scratch[NONCE_LEN..sealed_len].split_at_mut(sealed_len - NONCE_LEN - TAG_LEN);
         let tag = cipher(&key)?
             .seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), Aad::from(&self.header), body)
             .map_err(|_| RepoError::Primitive("the cipher"))?;
-        tag_room.copy_from_slice(tag.as_ref());
+        tag_slot.copy_from_slice(tag.as_ref());
         Ok(SealedBlob {
             header,
             header_bytes: &self.header,
@@ -172,25 +174,26 @@ impl Sealer {
         })
     }
 
-    /// Puts the encoded content into the scratch buffer, compressed if that pays.
+    /// Writes the content to the scratch buffer, compressed if that saves enough. Returns the codec and the encoded
+    /// length.
     fn encode(&mut self, raw: &[u8]) -> Result<(Codec, usize), RepoError> {
-        let front = NONCE_LEN + RAW_LEN_LEN;
+        let prefix_len = NONCE_LEN + RAW_LEN_LEN;
         if raw.len() >= COMPRESS_MIN {
             let len = self
                 .compressor
-                .compress_to_buffer(raw, &mut self.scratch[front..])
+                .compress_to_buffer(raw, &mut self.scratch[prefix_len..])
                 .map_err(|_| RepoError::Primitive("the compressor"))?;
             if len + raw.len() / WORTH_ONE_IN < raw.len() {
                 return Ok((Codec::Zstd, len));
             }
         }
-        self.scratch[front..front + raw.len()].copy_from_slice(raw);
+        self.scratch[prefix_len..prefix_len + raw.len()].copy_from_slice(raw);
         Ok((Codec::Raw, raw.len()))
     }
 }
 
 fn tune(compressor: &mut Compressor<'_>, level: i32) -> std::io::Result<()> {
-    let tuned = TUNED.iter().find(|(of, _)| *of == level);
+    let tuned = TUNED.iter().find(|(tuned_level, _)| *tuned_level == level);
     let tuned = tuned.map_or(&[][..], |(_, parameters)| parameters);
     OF_THE_LEVEL
         .iter()
@@ -198,7 +201,7 @@ fn tune(compressor: &mut Compressor<'_>, level: i32) -> std::io::Result<()> {
         .try_for_each(|parameter| compressor.set_parameter(*parameter))
 }
 
-/// Turns blobs back into chunks. One per thread.
+/// Decrypts and decompresses blobs into chunks. Use one per thread.
 pub struct Opener {
     keys: Arc<VaultKeys>,
     decompressor: Decompressor<'static>,
@@ -207,10 +210,10 @@ pub struct Opener {
 }
 
 impl Opener {
-    /// An opener for blobs of these keys' vault.
+    /// Creates an opener for the vault that `keys` belong to.
     ///
     /// # Errors
-    /// `Primitive` when zstd cannot make a context.
+    /// `Primitive` if zstd cannot create a context.
     pub fn new(keys: Arc<VaultKeys>) -> Result<Self, RepoError> {
         let decompressor = Decompressor::new().map_err(|_| RepoError::Primitive("the decompressor"))?;
         Ok(Self {
@@ -221,14 +224,14 @@ impl Opener {
         })
     }
 
-    /// The keys.
+    /// Returns the vault's keys.
     #[must_use]
     pub fn keys(&self) -> &Arc<VaultKeys> {
         &self.keys
     }
 
-    /// Opens a whole blob: authenticates, decodes within its bound, and checks the id of what came
-    /// out. `raw` receives the content; the header is returned.
+    /// Authenticates a complete blob, decodes it within its size limit, and verifies the content against its ID. Writes
+    /// the content to `raw` and returns the header.
     ///
     /// # Errors
     /// Any damage or forgery is an error; wrong bytes are never returned.
@@ -256,7 +259,7 @@ impl Opener {
             .split_last_chunk::<TAG_LEN>()
             .ok_or(RepoError::NotAuthentic(expected))?;
         let key = self.keys.blob_key(header.epoch, expected.as_bytes())?;
-        // It only grows: clearing what is written over anyway takes as long as decrypting it.
+        // The buffer only grows, because zeroing it for each blob would take as long as the decryption.
         if self.plain.len() < body.len() {
             self.plain.resize(body.len(), 0);
         }
@@ -285,7 +288,7 @@ impl Opener {
             Codec::Raw => raw.extend_from_slice(coded),
             Codec::Zstd => {
                 raw.reserve_exact(raw_len);
-                // Into the room behind its end; what is more than `raw_len` is refused below.
+                // Decompresses into the spare capacity. Output longer than `raw_len` is rejected below.
                 self.decompressor
                     .decompress_to_buffer(coded, raw)
                     .map_err(|_| crate::error::malformed("a blob", "its content cannot be decompressed"))?;
@@ -306,7 +309,7 @@ impl Opener {
     }
 }
 
-/// A GCM key schedule for one key.
+/// Creates an AES-256-GCM cipher for `key`.
 pub(crate) fn cipher(key: &[u8; 32]) -> Result<LessSafeKey, RepoError> {
     let key = UnboundKey::new(&AES_256_GCM, key).map_err(|_| RepoError::Primitive("the cipher"))?;
     Ok(LessSafeKey::new(key))
@@ -342,7 +345,7 @@ mod tests {
         (id, [sealed.header_bytes, sealed.sealed].concat())
     }
 
-    /// A level's parameters do not stay when the level is left.
+    /// A level's tuned parameters must not persist after a change of level.
     #[test]
     fn a_level_is_the_same_after_another() {
         let text: Vec<u8> = (0..60_000_u32)
@@ -351,13 +354,13 @@ mod tests {
         let keys = keys();
         let id = keys.data_id(&text);
         let len = |sealer: &mut Sealer| sealer.seal_data(id, &text).unwrap().sealed.len();
-        let of = |level| len(&mut Sealer::new(Arc::clone(&keys), level).unwrap());
+        let fresh_len = |level| len(&mut Sealer::new(Arc::clone(&keys), level).unwrap());
         let mut sealer = Sealer::new(Arc::clone(&keys), 3).unwrap();
         for level in [1, 3, 2, 1, 2, 3, 1] {
             sealer.set_level(level).unwrap();
-            assert_eq!(len(&mut sealer), of(level), "level {level}");
+            assert_eq!(len(&mut sealer), fresh_len(level), "level {level}");
         }
-        assert_ne!(of(1), of(3));
+        assert_ne!(fresh_len(1), fresh_len(3));
     }
 
     proptest! {
@@ -391,24 +394,27 @@ mod tests {
     fn another_chunks_blob_is_refused() {
         let (_, blob) = blob_of(b"one");
         let other = keys().data_id(b"two");
-        let mut back = Vec::new();
+        let mut opened = Vec::new();
         let error = Opener::new(keys())
             .unwrap()
-            .open(other, &blob, &mut back)
+            .open(other, &blob, &mut opened)
             .unwrap_err();
         assert_eq!(error, RepoError::WrongContent(other));
     }
 
     #[test]
     fn content_sealed_under_a_false_id_is_refused() {
-        // A holder of the vault's key plants other content under an id.
+        // A holder of the vault's key stores different content under an existing ID.
         let keys = keys();
         let id = keys.data_id(b"what it should be");
         let mut sealer = Sealer::new(keys.clone(), 3).unwrap();
         let sealed = sealer.seal_data(id, b"what was planted there").unwrap();
         let blob = [sealed.header_bytes, sealed.sealed].concat();
-        let mut back = Vec::new();
-        let error = Opener::new(keys).unwrap().open(id, &blob, &mut back).unwrap_err();
+        let mut opened = Vec::new();
+        let error = Opener::new(keys)
+            .unwrap()
+            .open(id, &blob, &mut opened)
+            .unwrap_err();
         assert_eq!(error, RepoError::WrongContent(id));
     }
 
@@ -416,17 +422,17 @@ mod tests {
     fn a_foreign_vault_cannot_open() {
         let (id, blob) = blob_of(b"secret");
         let other = Arc::new(VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [4; 32]));
-        let mut back = Vec::new();
+        let mut opened = Vec::new();
         let error = Opener::new(other)
             .unwrap()
-            .open(id, &blob, &mut back)
+            .open(id, &blob, &mut opened)
             .unwrap_err();
         assert_eq!(error, RepoError::NotAuthentic(id));
     }
 
     #[test]
     fn a_bomb_is_bounded_by_its_declared_length() {
-        // A zstd frame of 4 MiB of zeros, declared as 100 bytes: refused, not inflated.
+        // A zstd frame of 4 MiB of zeros that is declared as 100 bytes must be rejected without being inflated.
         let keys = keys();
         let raw = vec![0; 4 << 20];
         let id = keys.data_id(&raw);
@@ -451,8 +457,8 @@ mod tests {
             .unwrap();
         blob.extend_from_slice(&[0; 12]);
         blob.extend_from_slice(&body);
-        let mut back = Vec::new();
-        assert!(Opener::new(keys).unwrap().open(id, &blob, &mut back).is_err());
-        assert!(back.capacity() < 4096);
+        let mut opened = Vec::new();
+        assert!(Opener::new(keys).unwrap().open(id, &blob, &mut opened).is_err());
+        assert!(opened.capacity() < 4096);
     }
 }

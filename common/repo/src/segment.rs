@@ -1,4 +1,5 @@
-//! What a file is made of, in order: whole chunks, segments put together from parts of chunks, and holes.
+//! The segments that make up a file, and their encoding: whole chunks, deltas assembled from ranges of chunks, and
+//! holes.
 
 use crate::{
     blob::Link,
@@ -13,51 +14,52 @@ use holdfast_core::{
 };
 use std::collections::{HashMap, HashSet};
 
-/// Kinds of entries in a leaf.
+/// Tags of the entries in a leaf.
 const WHOLE: u8 = 0;
 const PARTS: u8 = 1;
 const HOLE: u8 = 2;
 
-/// A consecutive piece of a file.
+/// A contiguous range of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Segment {
-    /// One chunk.
+    /// Exactly one chunk.
     Whole(ChunkRef),
-    /// Put together from parts of chunks.
+    /// Assembled from ranges of chunks.
     Parts(Parts),
-    /// So many zeros that the file system does not store.
+    /// A hole of this many zero bytes, which the file system does not store.
     Hole(u64),
 }
 
-/// A segment without a chunk of its own: an rsync-style delta, flat, over ordinary chunks.
+/// A segment without a chunk of its own: an rsync-style delta that refers directly to ordinary chunks, never to other
+/// deltas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parts {
-    /// The id that the segment would have as a whole chunk; whoever puts it together checks that.
+    /// The ID that the segment would have as a whole chunk. Assembly verifies the result against it.
     pub hash: ChunkId,
-    /// Its parts in order.
+    /// The chunk ranges, in order.
     pub extents: Vec<Extent>,
 }
 
 /// A range of a data chunk's raw content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// The chunk.
+    /// The chunk's ID.
     pub chunk: ChunkId,
-    /// Where the range begins in it.
+    /// The start of the range within the chunk.
     pub offset: u32,
-    /// How long it is; never 0.
+    /// The length of the range. Never 0.
     pub len: u32,
 }
 
 impl Parts {
-    /// Bytes of the segment.
+    /// Returns the segment's length in bytes.
     #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a segment is never empty")]
     pub fn len(&self) -> u32 {
         self.extents.iter().map(|extent| extent.len).sum()
     }
 
-    /// The different chunks that it is made of, in the order of their first use.
+    /// Returns the distinct chunks that the segment uses, in order of first use.
     #[must_use]
     pub fn chunks(&self) -> Vec<ChunkId> {
         let mut seen = HashSet::new();
@@ -65,10 +67,10 @@ impl Parts {
         chunks.filter(|chunk| seen.insert(*chunk)).collect()
     }
 
-    /// Puts the segment together from the contents of its chunks, and checks it.
+    /// Assembles the segment from the contents of its chunks, and verifies it.
     ///
     /// # Errors
-    /// `WrongContent` when a chunk is absent or too short, or the result is not what was recorded.
+    /// `WrongContent` if a chunk is missing or too short, or if the result does not match `hash`.
     pub fn assemble<'c>(
         &self,
         keys: &VaultKeys,
@@ -92,7 +94,7 @@ impl Parts {
         Err(RepoError::WrongContent(self.hash))
     }
 
-    /// Whether a reader would take it.
+    /// Checks that a reader would accept this segment.
     fn check(&self) -> Result<(), RepoError> {
         let bad = |why| Err(crate::error::malformed("a segment", why));
         let total: u64 = self.extents.iter().map(|extent| u64::from(extent.len)).sum();
@@ -113,7 +115,7 @@ impl Parts {
 }
 
 impl Segment {
-    /// Bytes of the file that it stands for.
+    /// Returns the number of file bytes that the segment covers.
     #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a segment is never empty")]
     pub fn len(&self) -> u64 {
@@ -124,7 +126,7 @@ impl Segment {
         }
     }
 
-    /// The id that its content has, or would have as a whole chunk; none for a hole.
+    /// Returns the ID that the content has, or would have as a whole chunk. `None` for a hole.
     #[must_use]
     pub fn hash(&self) -> Option<ChunkId> {
         match self {
@@ -134,7 +136,8 @@ impl Segment {
         }
     }
 
-    /// The parts of chunks that hold `len` bytes of it from `from`; `None` outside of it or in a hole.
+    /// Returns the chunk ranges that hold `len` bytes of the segment, starting at `from`. `None` if the range is out of
+    /// bounds or the segment is a hole.
     #[must_use]
     pub fn slice(&self, from: u32, len: u32) -> Option<Vec<Extent>> {
         if u64::from(from) + u64::from(len) > self.len() {
@@ -172,7 +175,7 @@ impl From<ChunkRef> for Segment {
     }
 }
 
-/// Segments of a leaf as they are encoded one after the other.
+/// Encodes the segments of a leaf in sequence.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
     pub body: Vec<u8>,
@@ -181,7 +184,7 @@ pub(crate) struct Encoder {
 }
 
 impl Encoder {
-    /// Links that the segment would add.
+    /// Returns the number of links that `segment` would add.
     pub fn links_for(&self, segment: &Segment) -> usize {
         match segment {
             Segment::Whole(_) => 1,
@@ -233,7 +236,7 @@ impl Encoder {
     }
 }
 
-/// Reads one segment of a leaf. `used` are the links that the leaf has used so far; new ones come from
+/// Decodes one segment of a leaf. `used` holds the links that the leaf has used so far, and new ones are taken from
 /// `links`.
 pub(crate) fn decode(
     reader: &mut Reader<'_>,
@@ -314,12 +317,12 @@ mod tests {
         }
         let mut reader = Reader::new("test", &encoder.body);
         let (mut links, mut used) = (encoder.links.iter(), Vec::new());
-        let mut back = Vec::new();
+        let mut decoded = Vec::new();
         while reader.remaining() > 0 {
-            back.push(decode(&mut reader, &mut links, &mut used)?);
+            decoded.push(decode(&mut reader, &mut links, &mut used)?);
         }
         assert!(links.next().is_none());
-        Ok(back)
+        Ok(decoded)
     }
 
     #[test]
@@ -344,7 +347,7 @@ mod tests {
         assert_eq!(round_trip(&segments).unwrap(), segments);
         let mut encoder = Encoder::default();
         segments.iter().for_each(|segment| encoder.push(segment).unwrap());
-        // 4, 99, 4 as a whole chunk, 5, and 4 once more: whole chunks take a link each.
+        // The links are 4, 99, 4, 5 and 4, because each whole chunk takes its own link.
         assert_eq!(encoder.links.len(), 5);
     }
 
@@ -396,10 +399,14 @@ mod tests {
         let (old, patch) = (vec![1_u8; 1000], b"patched".to_vec());
         let content = [&old[..500], &patch[..], &old[507..]].concat();
         let (old_id, patch_id) = (keys.data_id(&old), keys.data_id(&patch));
-        let at = |chunk, offset, len| Extent { chunk, offset, len };
+        let range = |chunk, offset, len| Extent { chunk, offset, len };
         let mut parts = Parts {
             hash: keys.data_id(&content),
-            extents: vec![at(old_id, 0, 500), at(patch_id, 0, 7), at(old_id, 507, 493)],
+            extents: vec![
+                range(old_id, 0, 500),
+                range(patch_id, 0, 7),
+                range(old_id, 507, 493),
+            ],
         };
         let chunks = HashMap::from([(old_id, old), (patch_id, patch)]);
         let get = |id: &ChunkId| chunks.get(id).map(Vec::as_slice);
@@ -416,7 +423,7 @@ mod tests {
             parts.assemble(&keys, get, &mut out).is_err() && out.is_empty(),
             "beyond the chunk"
         );
-        parts.extents[1] = at(old_id, 0, 7);
+        parts.extents[1] = range(old_id, 0, 7);
         assert!(
             parts.assemble(&keys, get, &mut out).is_err() && out.is_empty(),
             "other bytes"
@@ -442,7 +449,7 @@ mod tests {
                 .map(|chunk| extent(chunk, 0, 1))
                 .collect(),
         );
-        // A link before its turn.
+        // Refers to link 1 before link 0 has been used.
         let mut body = vec![PARTS, 1];
         body.extend_from_slice(&[0; 32]);
         body.extend_from_slice(&[1, 1, 0, 1]);

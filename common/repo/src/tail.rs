@@ -60,7 +60,7 @@ impl TailId {
     }
 }
 
-/// What follows the last valid frame of a file.
+/// The state of the bytes after the last valid frame of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TailEnd {
     /// Nothing, or only zeros.
@@ -82,7 +82,7 @@ pub struct TailFile {
     pub frames: Vec<Frame>,
     /// The file offset after the last of these frames.
     pub len: u64,
-    /// What follows them.
+    /// The state of the bytes after these frames.
     pub end: TailEnd,
 }
 

@@ -1,5 +1,5 @@
-//! Writes where the fuzzer begins, `corpus/TARGET/seed-*`: the golden files of the format and a few objects
-//! made here. `cargo run --example seeds` beside this workspace's manifest.
+//! Writes the seed corpus, `corpus/TARGET/seed-*`, from the format's golden files and a few generated objects. Run
+//! `cargo run --example seeds` in this workspace's directory.
 
 #![forbid(unsafe_code)]
 
@@ -12,10 +12,10 @@ use holdfast_repo_fuzz::{EPOCH_KEY, keys};
 use std::{error::Error, fs, path::Path};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let golden = |name: &str| fs::read(here.join("../tests/golden").join(name));
+    let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let golden = |name: &str| fs::read(manifest_dir.join("../tests/golden").join(name));
     let write = |target: &str, name: &str, bytes: &[u8]| -> std::io::Result<()> {
-        let dir = here.join("corpus").join(target);
+        let dir = manifest_dir.join("corpus").join(target);
         fs::create_dir_all(&dir)?;
         fs::write(dir.join(format!("seed-{name}")), bytes)
     };
@@ -26,7 +26,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let len = (text.len() as u32).to_le_bytes();
     let coded = zstd::bulk::compress(text.as_bytes(), 3)?;
     write("blob", "zstd-frame", &[&len[..3], &coded].concat())?;
-    // Kind, count of links, which of them are nodes: as the target reads them.
+    // The kind, the link count and the bit mask of node links, as the fuzz target reads them.
     for (name, kind, links, nodes) in [
         ("dir-leaf", 0, Some(5), 0b101),
         ("dir-attributes", 0, Some(0), 0),
@@ -38,7 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ("file-index", 1, None, 0xff),
     ] {
         let payload = golden(&format!("payload-{name}.bin"))?;
-        // An index has a link for each child; their count is the third byte.
+        // An index has one link per child, and the third byte is the number of children.
         let links = links.unwrap_or(payload[2]);
         write("node", name, &[&[kind, links, nodes], &payload[..]].concat())?;
     }
@@ -70,10 +70,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The private part of the golden root, opened by hand.
+/// Decrypts the private part of a golden root without using the crate's decoder.
 fn private_part(root: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
     let clear = RootClear::decode(root)?;
-    // Behind the one link of 32 bytes and its bits; before MAC and signature.
+    // The sealed part follows the single 32-byte link and its node bits, and precedes the MAC and signature.
     let top = clear.links.0.first().ok_or("a root without a link")?.id.0;
     let link = root
         .windows(32)

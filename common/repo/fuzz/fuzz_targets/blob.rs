@@ -1,5 +1,6 @@
-//! Any bytes as a blob, as the content of an authentic one, and as what is sealed: an error or the content,
-//! never more memory than a chunk may take, and one form of each header.
+//! Fuzzes blobs. The input is used as a blob, as the encoded content of an authentic blob, and as content to seal.
+//! Opening must return an error or the content, and must not allocate more than the chunk size limit. Each header must
+//! have exactly one encoding.
 
 #![no_main]
 
@@ -37,7 +38,7 @@ fuzz_target!(|bytes: &[u8]| {
         let sealed = sealer.seal_data(id, bytes).expect("a short chunk");
         let blob = [sealed.header_bytes, sealed.sealed].concat();
         let mut raw = Vec::new();
-        opener.open(id, &blob, &mut raw).expect("what was sealed");
+        opener.open(id, &blob, &mut raw).expect("a sealed blob opens");
         assert_eq!(raw, bytes);
     });
 });
@@ -51,7 +52,7 @@ fn read(opener: &mut Opener, bytes: &[u8]) {
     assert_eq!(
         bytes.get(..encoded.len()),
         Some(&encoded[..]),
-        "one header has one form"
+        "a header has exactly one encoding"
     );
     assert_eq!(
         BlobHeader::peek_len(bytes).expect("the same header"),
@@ -65,14 +66,14 @@ fn read(opener: &mut Opener, bytes: &[u8]) {
     assert!(opener.open(ChunkId([0xee; 32]), bytes, &mut raw).is_err());
 }
 
-/// The same bytes with the checksum that a header of their form has, so that what follows it is reached.
+/// Returns `bytes` with a correct header checksum, so that the fuzzer reaches the code after that check.
 fn with_right_checksum(bytes: &[u8]) -> Option<Vec<u8>> {
     let count = u32::from_le_bytes(bytes.get(20..24)?.try_into().ok()?) as usize;
     let covered = FIXED_LEN + Links::section_len(count.min(limits::NODE_LINKS_MAX));
-    let mut mended = bytes.to_vec();
+    let mut patched = bytes.to_vec();
     let sum = crc32c::crc32c(bytes.get(..covered)?);
-    mended
+    patched
         .get_mut(covered..covered + 4)?
         .copy_from_slice(&sum.to_le_bytes());
-    Some(mended)
+    Some(patched)
 }

@@ -1,4 +1,4 @@
-//! Any bytes as a vault's keys: an error, or keys that encode to the same bytes and can be used.
+//! Fuzzes the decoding of vault keys. Keys that decode must encode to the same bytes and be usable.
 
 #![no_main]
 

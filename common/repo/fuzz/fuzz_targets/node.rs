@@ -1,5 +1,5 @@
-//! Any bytes as a node's payload with links: an error or a sound node of bounded size, which a writer makes
-//! again so that it reads the same.
+//! Fuzzes the decoding of node payloads and links. A node that decodes must be valid and of bounded size, and must
+//! survive a round trip through its builder.
 
 #![no_main]
 
@@ -42,41 +42,41 @@ fn entries_again(entries: &[Entry]) -> Vec<Entry> {
     let keys = keys();
     let mut builder = DirBuilder::new(&keys);
     for entry in entries {
-        builder.push(entry).expect("what a reader takes, a writer takes");
+        builder.push(entry).expect("the builder accepts decoded input");
     }
-    let mut back = Vec::new();
+    let mut decoded = Vec::new();
     for node in builder.finish().expect("a directory").nodes {
         match decode(&node) {
-            Node::Dir(DirNode::Leaf(entries)) => back.extend(entries),
+            Node::Dir(DirNode::Leaf(entries)) => decoded.extend(entries),
             Node::Dir(DirNode::Index(_)) => {}
             Node::File(_) => unreachable!("a directory's node"),
         }
     }
-    back
+    decoded
 }
 
 fn segments_again(segments: Vec<Segment>) -> Vec<Segment> {
     let keys = keys();
     let mut builder = FileBuilder::default();
-    // Short files stand in their directory entry; a hole makes it a node.
+    // Short files are stored inline in their directory entry. A leading hole forces a node.
     builder.push(&keys, Segment::Hole(1)).expect("a hole");
     for segment in segments {
         builder
             .push(&keys, segment)
-            .expect("what a reader takes, a writer takes");
+            .expect("the builder accepts decoded input");
     }
-    let mut back = Vec::new();
+    let mut decoded = Vec::new();
     for node in builder.finish(&keys).expect("a file").1 {
         match decode(&node) {
-            Node::File(FileNode::Leaf(segments)) => back.extend(segments),
+            Node::File(FileNode::Leaf(segments)) => decoded.extend(segments),
             Node::File(FileNode::Index(_)) => {}
             Node::Dir(_) => unreachable!("a file's node"),
         }
     }
-    back.remove(0);
-    back
+    decoded.remove(0);
+    decoded
 }
 
 fn decode(node: &NodeDraft) -> Node {
-    Node::decode(node.kind, &node.links, &node.payload).expect("what was built")
+    Node::decode(node.kind, &node.links, &node.payload).expect("a built node decodes")
 }

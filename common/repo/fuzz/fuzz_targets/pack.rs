@@ -1,5 +1,5 @@
-//! Any bytes as a pack, a trailer, a directory: whatever is found lies inside of the bytes, and a pack made
-//! again from what is salvaged verifies.
+//! Fuzzes the decoding of packs, trailers and pack directories. Every blob found must lie within the input, and a pack
+//! rebuilt from the salvaged blobs must verify.
 
 #![no_main]
 
@@ -21,7 +21,7 @@ fuzz_target!(|bytes: &[u8]| {
         && let Ok(directory) = PackDirectory::verify(&mended, id, vault)
     {
         let found = PackDirectory::salvage(&mended);
-        assert_eq!(found.entries, directory.entries, "a sound pack is salvaged whole");
+        assert_eq!(found.entries, directory.entries, "a valid pack is salvaged completely");
     }
     let salvaged = PackDirectory::salvage(bytes);
     assert!(salvaged.entries.len() <= limits::PACK_BLOBS_MAX);
@@ -30,21 +30,21 @@ fuzz_target!(|bytes: &[u8]| {
         let (from, to) = (entry.offset as usize, entry.offset as usize + entry.len as usize);
         writer
             .push_verbatim(&bytes[from..to])
-            .expect("a blob that was found");
+            .expect("a salvaged blob is accepted");
     }
     let (id, pack) = writer.finish();
-    let again = PackDirectory::verify(&pack, id, VAULT).expect("a pack of what was found");
+    let again = PackDirectory::verify(&pack, id, VAULT).expect("the rebuilt pack verifies");
     assert_eq!(again.entries.len(), salvaged.entries.len());
 });
 
-/// The same bytes with the length and hash that a pack of them ends in.
+/// Returns `bytes` with the correct length and hash in the trailer.
 fn with_right_hash(bytes: &[u8]) -> Option<(PackId, Vec<u8>)> {
     let at = bytes.len().checked_sub(TRAILER_LEN)? + 8;
-    let mut mended = bytes.to_vec();
-    mended
+    let mut patched = bytes.to_vec();
+    patched
         .get_mut(at..at + 8)?
         .copy_from_slice(&(bytes.len() as u64).to_le_bytes());
-    let id = PackId(*blake3::hash(mended.get(..at + 8)?).as_bytes());
-    mended.get_mut(at + 8..)?.copy_from_slice(&id.0);
-    Some((id, mended))
+    let id = PackId(*blake3::hash(patched.get(..at + 8)?).as_bytes());
+    patched.get_mut(at + 8..)?.copy_from_slice(&id.0);
+    Some((id, patched))
 }

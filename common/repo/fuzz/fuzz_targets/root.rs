@@ -1,5 +1,5 @@
-//! Any bytes as a root object, and as the private part of an authentic one: decoding is bounded, nothing
-//! without the vault's MAC opens, and what opens is written again so that it reads the same.
+//! Fuzzes root objects. The input is used as a root and as the private part of an authentic root. Decoding must be
+//! bounded, a root without the vault's MAC must not open, and a root that opens must survive a round trip.
 
 #![no_main]
 
@@ -26,10 +26,10 @@ fn check(bytes: &[u8]) {
     for tree in &root.sealed.trees {
         assert!(tree.path.starts_with(b"/") && !tree.path.contains(&0));
     }
-    let again = root
+    let round_tripped = root
         .encode(&keys, &signer())
-        .expect("what a reader takes, a writer takes");
-    let again = Root::open(&again, &keys).expect("what was written");
-    assert_eq!(again.sealed, root.sealed);
-    assert_eq!(again.clear.source, root.clear.source);
+        .expect("a decoded root encodes");
+    let round_tripped = Root::open(&round_tripped, &keys).expect("an encoded root opens");
+    assert_eq!(round_tripped.sealed, root.sealed);
+    assert_eq!(round_tripped.clear.source, root.clear.source);
 }

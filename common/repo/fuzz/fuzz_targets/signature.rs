@@ -1,5 +1,6 @@
-//! Any bytes as a cached signature, sound or not, and any change between two versions: what is put together
-//! again from the parts is the new version, and a signature of anything never makes it something else.
+//! Fuzzes delta signatures. The input is used as a cached signature and as an edit script between two versions of a
+//! segment. The parts of a delta must reassemble to the new version, and an arbitrary signature must never produce
+//! other content.
 
 #![no_main]
 
@@ -28,7 +29,7 @@ fuzz_target!(|bytes: &[u8]| {
     any_signature(&keys, bytes, &old, &new);
 });
 
-/// The bytes as a script: parts of the old version by number, or literals.
+/// Builds a new version from `script`. Each byte appends a range of `old` or literal bytes.
 fn scripted(old: &[u8], script: &[u8]) -> Vec<u8> {
     let mut new = Vec::new();
     for step in script.iter().take(24) {
@@ -43,18 +44,18 @@ fn scripted(old: &[u8], script: &[u8]) -> Vec<u8> {
 }
 
 fn put_together(parts: &[Part], old: &[u8], new: &[u8]) -> Vec<u8> {
-    let mut back = Vec::new();
+    let mut output = Vec::new();
     for part in parts {
         match *part {
             Part::Old { offset, len, .. } => {
-                back.extend_from_slice(&old[offset as usize..(offset + len) as usize])
+                output.extend_from_slice(&old[offset as usize..(offset + len) as usize])
             }
             Part::New { offset, len } => {
-                back.extend_from_slice(&new[offset as usize..(offset + len) as usize])
+                output.extend_from_slice(&new[offset as usize..(offset + len) as usize])
             }
         }
     }
-    back
+    output
 }
 
 fn aligned(keys: &VaultKeys, old: &[u8], new: &[u8]) {
@@ -62,7 +63,7 @@ fn aligned(keys: &VaultKeys, old: &[u8], new: &[u8]) {
     let (id, after) = Signature::aligned(keys, new);
     assert_eq!(id, keys.data_id(new), "the blocks merge to the segment's id");
     let (Signature::Aligned(before), Signature::Aligned(after)) = (before, after) else {
-        unreachable!("they are aligned")
+        unreachable!("both signatures are aligned")
     };
     let parts = compare_aligned(&before, &after, new.len());
     if old.len() == new.len() {
@@ -72,7 +73,7 @@ fn aligned(keys: &VaultKeys, old: &[u8], new: &[u8]) {
     }
 }
 
-/// The bytes as a signature that was stored under our key, rotten or not.
+/// Uses `bytes` as a signature, valid or corrupt, that was stored under the vault's key.
 fn any_signature(keys: &VaultKeys, bytes: &[u8], old: &[u8], new: &[u8]) {
     let stored = forged_signature(&SEGMENT, bytes);
     let Some(signature) = Signature::decode(keys, &SEGMENT, &stored) else {
@@ -87,14 +88,14 @@ fn any_signature(keys: &VaultKeys, bytes: &[u8], old: &[u8], new: &[u8]) {
             let parts = compare_aligned(values, &after, new.len());
             assert!(
                 parts.iter().all(|part| matches!(part, Part::New { .. })),
-                "nothing is the same"
+                "no block may match"
             );
         }
         Signature::Shifted { .. } => {
             let Ok(parts) = compare_shifted(keys, &[&signature], new) else {
                 return;
             };
-            // Only a block's keyed hash, which the fuzzer cannot make, could have matched.
+            // A match requires the block's keyed hash, which the fuzzer cannot compute.
             for part in &parts {
                 if let Part::Old { offset, len, .. } = *part {
                     assert!((offset + len) as usize <= old.len().next_multiple_of(BLOCK_LEN));

@@ -1,4 +1,4 @@
-//! What the targets share: fixed keys, and objects sealed by hand, so that the fuzzer gets past checksums,
+//! Shared helpers for the fuzz targets: fixed keys, and manually sealed objects that get the fuzzer past checksums,
 //! ciphers and MACs to the decoders behind them.
 
 #![forbid(unsafe_code)]
@@ -12,11 +12,11 @@ use holdfast_repo::{BlobHeader, Codec, Kind, Link, Links, SigningKey, VaultKeys,
 
 /// The vault of the golden files.
 pub const VAULT: VaultId = VaultId([0x11; 16]);
-/// Names its chunks.
+/// The key from which the vault's chunk IDs are derived.
 pub const ID_KEY: [u8; 32] = [0x22; 32];
-/// Seals its blobs.
+/// The key that seals the vault's blobs.
 pub const EPOCH_KEY: [u8; 32] = [0x33; 32];
-/// The snapshot of [`forged_root`].
+/// The snapshot ID used by [`forged_root`].
 const SNAPSHOT: SnapshotId = SnapshotId([0x44; 16]);
 
 /// The keys of the golden files.
@@ -25,7 +25,7 @@ pub fn keys() -> VaultKeys {
     VaultKeys::from_secrets(VAULT, ID_KEY, EPOCH_KEY)
 }
 
-/// PKCS #8 of an Ed25519 seed, by hand.
+/// Builds the PKCS #8 encoding of a fixed Ed25519 seed.
 fn pkcs8() -> Vec<u8> {
     let mut pkcs8 = vec![
         0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
@@ -34,7 +34,7 @@ fn pkcs8() -> Vec<u8> {
     pkcs8
 }
 
-/// The agent that signs.
+/// Returns the agent's signing key.
 ///
 /// # Panics
 /// Never: the key is fixed.
@@ -43,7 +43,7 @@ pub fn signer() -> SigningKey {
     SigningKey::from_pkcs8(&pkcs8()).expect("a fixed key")
 }
 
-/// So many different links; bit `n % 8` of `nodes` says whether link `n` is a node.
+/// Builds `count` distinct links. Link `n` is a node if bit `n % 8` of `nodes` is set.
 #[must_use]
 pub fn links(count: u8, nodes: u8) -> Links {
     let link = |n: u8| Link {
@@ -63,7 +63,7 @@ fn seal(label: &[u8], id: &[u8], aad: &[u8], plain: &[u8]) -> Vec<u8> {
     [&[0; 12][..], &body].concat()
 }
 
-/// A data blob that opens up to its codec: `coded` stands where the content as encoded belongs.
+/// Builds an authentic data blob whose encoded content is `coded`, so that opening it reaches the codec.
 #[must_use]
 pub fn forged_blob(codec: Codec, raw_len: u32, coded: &[u8]) -> (ChunkId, Vec<u8>) {
     let id = ChunkId([0xee; 32]);
@@ -83,7 +83,7 @@ pub fn forged_blob(codec: Codec, raw_len: u32, coded: &[u8]) -> (ChunkId, Vec<u8
     (id, blob)
 }
 
-/// A root whose private part is `plain`, with MAC and signature in order.
+/// Builds a root with a valid MAC and signature whose private part is `plain`.
 #[must_use]
 pub fn forged_root(links: &Links, plain: &[u8]) -> Vec<u8> {
     let source: SourceRef = "web1/uploads".parse().expect("a name");
@@ -113,7 +113,7 @@ pub fn forged_root(links: &Links, plain: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A cached signature of any content, bound to `segment` as its owner would.
+/// Builds a cached signature with an arbitrary body and a valid MAC for `segment`.
 #[must_use]
 pub fn forged_signature(segment: &ChunkId, body: &[u8]) -> Vec<u8> {
     let data = blake3::derive_key("holdfast v1 chunk id data", &ID_KEY);

@@ -1,4 +1,4 @@
-//! Deltas: what is found is the same, and what collides under MD4 alone is not taken.
+//! Tests that deltas reproduce the new content, and that an MD4 collision is not accepted as a match.
 
 use super::*;
 use holdfast_core::VaultId;
@@ -16,9 +16,9 @@ fn noise(seed: u8, len: usize) -> Vec<u8> {
     out
 }
 
-/// Puts a segment together again; says how many bytes were new.
+/// Reassembles a segment from its parts. Also returns the number of new bytes.
 fn rebuilt(parts: &[Part], old: &[&[u8]], new: &[u8]) -> (Vec<u8>, usize) {
-    let (mut out, mut fresh) = (Vec::new(), 0);
+    let (mut out, mut new_bytes) = (Vec::new(), 0);
     for part in parts {
         match *part {
             Part::Old { segment, offset, len } => {
@@ -27,11 +27,11 @@ fn rebuilt(parts: &[Part], old: &[&[u8]], new: &[u8]) -> (Vec<u8>, usize) {
             Part::New { offset, len } => {
                 assert_eq!(offset as usize, out.len());
                 out.extend_from_slice(&new[offset as usize..(offset + len) as usize]);
-                fresh += len as usize;
+                new_bytes += len as usize;
             }
         }
     }
-    (out, fresh)
+    (out, new_bytes)
 }
 
 #[test]
@@ -74,14 +74,14 @@ fn a_rewritten_page_is_the_only_new_part() {
         Signature::Shifted { .. } => panic!("shifted"),
     };
     let parts = compare_aligned(&values(&old), &values(&new), new.len());
-    let (back, fresh) = rebuilt(&parts, &[&old], &new);
-    assert_eq!((back, fresh, parts.len()), (new, 3 * BLOCK_LEN, 5));
+    let (reassembled, new_bytes) = rebuilt(&parts, &[&old], &new);
+    assert_eq!((reassembled, new_bytes, parts.len()), (new, 3 * BLOCK_LEN, 5));
     let longer = noise(1, (1 << 20) + 1);
     let parts = compare_aligned(&values(&old), &values(&longer), longer.len());
     assert_eq!(
         rebuilt(&parts, &[&old], &longer),
         (longer.clone(), longer.len()),
-        "another length is all new"
+        "a segment of another length is entirely new"
     );
 }
 
@@ -97,14 +97,14 @@ fn an_insertion_costs_about_a_block() {
         Signature::shifted(&keys, &second),
     ];
     let parts = compare_shifted(&keys, &[&signatures[0], &signatures[1]], &new).unwrap();
-    let (back, fresh) = rebuilt(&parts, &[&first, &second], &new);
-    assert_eq!(back, new);
-    assert!(fresh < 5 * BLOCK_LEN, "{fresh}");
+    let (reassembled, new_bytes) = rebuilt(&parts, &[&first, &second], &new);
+    assert_eq!(reassembled, new);
+    assert!(new_bytes < 5 * BLOCK_LEN, "{new_bytes}");
     let parts = compare_shifted(&keys, &[], &new).unwrap();
     assert_eq!(
         rebuilt(&parts, &[], &new),
         (new.clone(), new.len()),
-        "without old ones all is new"
+        "without old segments everything is new"
     );
 }
 
@@ -119,14 +119,14 @@ fn a_stored_signature_is_bound_to_its_segment_and_key() {
         assert_eq!(
             Signature::decode(&keys, &other, &stored),
             None,
-            "filed under another segment"
+            "stored for another segment"
         );
         let foreign = VaultKeys::from_secrets(VaultId([1; 16]), [9; 32], [3; 32]);
         assert_eq!(Signature::decode(&foreign, &id, &stored), None);
         for at in (0..stored.len()).step_by(97) {
-            let mut rotten = stored.clone();
-            rotten[at] ^= 0x10;
-            assert_eq!(Signature::decode(&keys, &id, &rotten), None, "byte {at}");
+            let mut corrupted = stored.clone();
+            corrupted[at] ^= 0x10;
+            assert_eq!(Signature::decode(&keys, &id, &corrupted), None, "byte {at}");
             assert_eq!(Signature::decode(&keys, &id, &stored[..at]), None);
         }
     }
@@ -156,20 +156,20 @@ fn md4_collision() -> [[u8; 64]; 2] {
 
 #[test]
 fn a_block_that_collides_under_md4_is_not_taken_for_the_old_one() {
-    // The same block behind two colliding beginnings: MD4 agrees, and the rolling checksum is forged in
-    // the signature, as somebody who can choose all content could bring about.
+    // Two blocks with colliding prefixes and the same suffix have the same MD4. The rolling checksum is forged in the
+    // signature, to simulate an attacker who controls all content.
     let keys = keys();
     let tail = noise(5, BLOCK_LEN - 64);
     let [old, new] = md4_collision().map(|head| [&head[..], &tail[..]].concat());
     assert_ne!(old, new);
     let (honest, mut forged) = (Signature::shifted(&keys, &new), Signature::shifted(&keys, &old));
-    let (Signature::Shifted { rsync: of_new, .. }, Signature::Shifted { rsync: of_old, .. }) =
+    let (Signature::Shifted { rsync: new_rsync, .. }, Signature::Shifted { rsync: old_rsync, .. }) =
         (&honest, &mut forged)
     else {
         panic!("aligned")
     };
-    assert_eq!(of_old[4..], of_new[4..], "MD4 collides");
-    of_old[..4].copy_from_slice(&of_new[..4]);
+    assert_eq!(old_rsync[4..], new_rsync[4..], "MD4 collides");
+    old_rsync[..4].copy_from_slice(&new_rsync[..4]);
     let parts = compare_shifted(&keys, &[&forged], &new).unwrap();
     assert_eq!(
         parts,
@@ -181,7 +181,7 @@ fn a_block_that_collides_under_md4_is_not_taken_for_the_old_one() {
     let parts = compare_shifted(&keys, &[&honest], &new).unwrap();
     assert!(
         matches!(parts[..], [Part::Old { .. }]),
-        "an honest match is taken"
+        "a genuine match is accepted"
     );
 }
 

@@ -1,7 +1,7 @@
-//! What an entry has besides owner, mode and times: extended attributes, hard links, file flags.
+//! Optional metadata of an entry beyond owner, mode and times: extended attributes, hard links and file flags.
 //!
-//! Stored as (tag, value) pairs in the order of their tags. A reader refuses an odd tag that it does not
-//! know and passes over an even one.
+//! Attributes are stored as (tag, value) pairs, sorted by tag. A reader rejects an unknown odd tag and skips an unknown
+//! even one.
 
 use crate::{
     codec::{Reader, put_bytes, put_varint},
@@ -14,51 +14,51 @@ use crate::{
 use holdfast_core::limits::{ATTRIBUTES_LEN_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, XATTRS_MAX};
 use std::{borrow::Cow, collections::BTreeMap};
 
-/// Most pairs of one entry: room for what later versions record.
+/// Maximum number of pairs in one entry, with headroom for later versions.
 const PAIRS_MAX: usize = 256;
 
-/// Odd: who passes over an access control list gives rights that nobody granted.
+/// Odd, because ignoring an access control list could give permissions that were never granted.
 const TAG_XATTRS: u64 = 1;
-/// Even: without it the content comes back as well, only not shared.
+/// Even, because without it the content is still restored, only as separate files.
 const TAG_HARD_LINK: u64 = 2;
 const TAG_FLAGS: u64 = 4;
-/// Even: without it the directory is an empty one.
+/// Even, because without it the directory is simply empty.
 const TAG_LEFT_OUT: u64 = 6;
 const TAG_EXCLUDES: u64 = 8;
-/// Even: of a tree's own entry only, where restores can do without.
+/// Even, because restores work without it. Valid only on a tree's root entry.
 const TAG_ABOVE: u64 = 10;
 const TAG_OWNERS: u64 = 12;
-/// Even: without it the snapshot is restored as plain files.
+/// Even, because without it the snapshot is restored as plain files.
 const TAG_SOURCE_KIND: u64 = 14;
 
-/// One name of a file that has several.
+/// Identifies a file that has several hard links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct HardLink {
-    /// Tells file systems of one snapshot apart. With the entry's inode it names the file.
+    /// Distinguishes the file systems within a snapshot. Together with the entry's inode it identifies the file.
     pub device: u64,
-    /// Names that the file had, in the snapshot or not: at least 2.
+    /// The file's link count, including links outside the snapshot. At least 2.
     pub names: u64,
 }
 
-/// Extended attributes by their whole names, in order. Held as they are stored: on hosts that label every
-/// file, a directory of a million files has a million of these in memory.
+/// Extended attributes, sorted by full name. They are kept in encoded form to save memory: on hosts that label every
+/// file, a directory of a million files needs a million of these.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Xattrs(Box<[u8]>);
 
 impl Xattrs {
-    /// Whether there is none.
+    /// Whether there are no attributes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Bytes that they take in memory and in a node.
+    /// Returns the size in bytes, both in memory and in a node.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         self.0.len()
     }
 
-    /// Names and values in the order of names.
+    /// Iterates over names and values, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut reader = Reader::new("extended attributes", &self.0);
         let count = if self.is_empty() {
@@ -66,11 +66,11 @@ impl Xattrs {
         } else {
             reader.varint().unwrap_or(0)
         };
-        // They were checked, or made here.
+        // Reads cannot fail: the bytes were validated or built by this type.
         (0..count).map_while(move |_| Some((reader.bytes(usize::MAX).ok()?, reader.bytes(usize::MAX).ok()?)))
     }
 
-    /// The value of a name.
+    /// Returns the value of the attribute `name`.
     #[must_use]
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
         self.iter()
@@ -126,26 +126,26 @@ impl<const N: usize> From<[(Vec<u8>, Vec<u8>); N]> for Xattrs {
     }
 }
 
-/// What few entries have.
+/// Metadata that most entries do not have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attributes {
-    /// Extended attributes of every namespace: access control lists and capabilities are among them.
+    /// Extended attributes of every namespace, including access control lists and capabilities.
     pub xattrs: Xattrs,
-    /// Set when the file has further names; never for a directory.
+    /// Set if the file has several hard links. Never set for a directory.
     pub hard_link: Option<HardLink>,
-    /// `FS_*_FL` of Linux: immutable, append-only and the like.
+    /// Linux `FS_*_FL` flags, such as immutable and append-only.
     pub flags: u32,
-    /// Set for a directory whose content was left out on purpose.
+    /// Set for a directory whose content was deliberately excluded.
     pub left_out: Option<LeftOut>,
-    /// Of a tree's own directory: the rules in gitignore's form that left out what they fit below it. None where an agent
-    /// did not record them, nor marked what it left out.
+    /// On a tree's root directory: the exclude rules, in gitignore syntax, that were applied below it. `None` if the
+    /// agent neither recorded them nor marked the excluded directories.
     pub excludes: Option<Vec<String>>,
-    /// Of a tree's own entry only.
+    /// Attributes of the whole tree. Set only on its root entry.
     pub of_tree: Option<Box<TreeAttributes>>,
 }
 
 impl Attributes {
-    /// Whether there is nothing.
+    /// Whether no attribute is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.xattrs.is_empty()
@@ -156,23 +156,23 @@ impl Attributes {
             && self
                 .of_tree
                 .as_deref()
-                .is_none_or(|more| *more == TreeAttributes::default())
+                .is_none_or(|tree| *tree == TreeAttributes::default())
     }
 
-    /// As entries hold them: nothing for nothing.
+    /// Converts to the form that entries hold: `None` if empty.
     #[must_use]
     pub fn boxed(self) -> Option<Box<Self>> {
         (!self.is_empty()).then(|| Box::new(self))
     }
 
-    /// Bytes that an extended attribute takes, at most, in what `limits::ATTRIBUTES_LEN_MAX` bounds.
+    /// Returns an upper bound for the bytes that an extended attribute counts towards `limits::ATTRIBUTES_LEN_MAX`.
     #[must_use]
     pub fn xattr_len(name: &[u8], value: &[u8]) -> usize {
         // Each length is a varint of at most 3 bytes.
         name.len() + value.len() + 6
     }
 
-    /// Whether a reader would take them back.
+    /// Checks that a reader would accept these attributes.
     pub(crate) fn check(&self, is_dir: bool) -> Result<(), RepoError> {
         let bad = |why| Err(malformed("a directory entry", why));
         if self.xattrs.iter().count() > XATTRS_MAX {
@@ -224,19 +224,19 @@ impl Attributes {
             put_varint(&mut value, self.flags.into());
             pairs.push((TAG_FLAGS, value.into()));
         }
-        if let Some(why) = self.left_out {
+        if let Some(reason) = self.left_out {
             let mut value = Vec::new();
-            put_varint(&mut value, why.number());
+            put_varint(&mut value, reason.number());
             pairs.push((TAG_LEFT_OUT, value.into()));
         }
         if let Some(rules) = &self.excludes {
             pairs.push((TAG_EXCLUDES, exclusions::encode_rules(rules).into()));
         }
-        if let Some(more) = &self.of_tree {
-            pairs.extend(more.encode_above().map(|value| (TAG_ABOVE, value.into())));
-            pairs.extend(more.encode_owners().map(|value| (TAG_OWNERS, value.into())));
+        if let Some(tree) = &self.of_tree {
+            pairs.extend(tree.encode_above().map(|value| (TAG_ABOVE, value.into())));
+            pairs.extend(tree.encode_owners().map(|value| (TAG_OWNERS, value.into())));
             pairs.extend(
-                more.encode_source_kind()
+                tree.encode_source_kind()
                     .map(|value| (TAG_SOURCE_KIND, value.into())),
             );
         }
@@ -252,7 +252,7 @@ impl Attributes {
         }
     }
 
-    /// Reads them; `is_tree` says that the entry is a tree's own.
+    /// Decodes the attributes of an entry. `is_tree` is true for a tree's root entry.
     pub(crate) fn decode(
         reader: &mut Reader<'_>,
         is_dir: bool,
@@ -260,14 +260,14 @@ impl Attributes {
     ) -> Result<Option<Box<Self>>, RepoError> {
         let mut found = Self::default();
         let mut last = None;
-        let mut room = ATTRIBUTES_LEN_MAX;
+        let mut budget = ATTRIBUTES_LEN_MAX;
         for _ in 0..reader.count(2, PAIRS_MAX)? {
             let tag = reader.varint()?;
             if last.replace(tag).is_some_and(|last| last >= tag) {
                 return Err(reader.bad("its attributes are not in order"));
             }
-            let value = reader.bytes(room)?;
-            room -= value.len();
+            let value = reader.bytes(budget)?;
+            budget -= value.len();
             if tag == TAG_XATTRS {
                 found.xattrs = Xattrs::decode(value)?;
                 continue;
@@ -425,7 +425,7 @@ mod tests {
             }
             decoded(&out, false)
         };
-        // What is known, what is not known and may be passed over, and what must be understood.
+        // Known tags, an unknown tag that may be skipped, and an unknown tag that must be understood.
         let xattr: &[u8] = b"\x01\x01a\x00";
         assert!(
             pairs(&[(1, xattr), (2, &[7, 2]), (4, &[16]), (126, b"later")])
@@ -455,8 +455,8 @@ mod tests {
             &[(4, &[0])],
             &[(4, &[0xff, 0xff, 0xff, 0xff, 0x1f])],
         ];
-        for pairs_of in bad {
-            assert!(pairs(pairs_of).is_err(), "{pairs_of:02x?}");
+        for case in bad {
+            assert!(pairs(case).is_err(), "{case:02x?}");
         }
     }
 
@@ -481,7 +481,7 @@ mod tests {
             assert_eq!(decoded(&bytes, true).unwrap(), attributes.boxed());
             assert!(decoded(&bytes, false).is_err());
         }
-        // One pair each: no reason, something behind it, a rule that is not UTF-8, one that is cut.
+        // One pair each: reason 0, trailing data, a rule that is not UTF-8, and a truncated rule.
         for bad in [
             &[1, 6, 1, 0][..],
             &[1, 6, 2, 1, 0],
@@ -499,25 +499,25 @@ mod tests {
 
     #[test]
     fn what_passes_a_bound_is_refused_both_ways() {
-        let of = |count: usize, name: usize, value: usize| Attributes {
+        let with_xattrs = |count: usize, name: usize, value: usize| Attributes {
             xattrs: (0..count)
                 .map(|n| (format!("{n:0name$}").into_bytes(), vec![1; value]))
                 .collect(),
             ..Attributes::default()
         };
         for (attributes, fits) in [
-            (of(1, 255, XATTR_VALUE_MAX), true),
-            (of(1, 256, 0), false),
-            (of(1, 5, XATTR_VALUE_MAX + 1), false),
-            (of(XATTRS_MAX, 5, 10), true),
-            (of(XATTRS_MAX + 1, 5, 10), false),
-            (of(3, 5, XATTR_VALUE_MAX), true),
-            (of(4, 5, XATTR_VALUE_MAX), false),
+            (with_xattrs(1, 255, XATTR_VALUE_MAX), true),
+            (with_xattrs(1, 256, 0), false),
+            (with_xattrs(1, 5, XATTR_VALUE_MAX + 1), false),
+            (with_xattrs(XATTRS_MAX, 5, 10), true),
+            (with_xattrs(XATTRS_MAX + 1, 5, 10), false),
+            (with_xattrs(3, 5, XATTR_VALUE_MAX), true),
+            (with_xattrs(4, 5, XATTR_VALUE_MAX), false),
         ] {
             assert_eq!(attributes.check(false).is_ok(), fits);
             assert_eq!(decoded(&encoded(&attributes), false).is_ok(), fits);
         }
-        // A sum that passes the bound, although no single value does.
+        // The total exceeds the limit, although no single value does.
         let pair = vec![0; ATTRIBUTES_LEN_MAX / 2 + 1];
         let mut out = vec![2];
         for tag in [124, 126] {

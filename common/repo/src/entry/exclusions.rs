@@ -1,5 +1,5 @@
-//! What a backup left out on purpose, as its snapshot records it: directories by their entries, names by the rules of
-//! their tree. A restore neither enters nor removes what is there.
+//! Records what a backup deliberately excluded. An excluded directory is marked in its entry, and excluded names are
+//! described by the exclude rules of their tree. A restore neither enters nor removes these paths.
 
 use crate::{
     codec::{Reader, put_bytes, put_varint},
@@ -8,21 +8,21 @@ use crate::{
 };
 use holdfast_core::limits::{EXCLUDE_RULE_LEN_MAX, EXCLUDE_RULES_MAX};
 
-/// Why a directory is in a snapshot without what is in it.
+/// Why a directory is in a snapshot without its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeftOut {
     /// Another file system was mounted there.
     Mount,
-    /// A file system was mounted there that holds no data, like `/proc`.
+    /// A pseudo file system without data, such as `/proc`, was mounted there.
     Pseudo,
-    /// It belongs to the backup system: an agent's state, or a store.
+    /// The directory belongs to Holdfast: an agent's state, or a store.
     Own,
-    /// A reason of a later version.
+    /// A reason code from a later version.
     Other(u64),
 }
 
 impl LeftOut {
-    /// As it is stored; 0 is no reason.
+    /// Returns the stored code. 0 is invalid.
     pub(crate) fn number(self) -> u64 {
         match self {
             Self::Mount => 1,
@@ -42,7 +42,7 @@ impl LeftOut {
         })
     }
 
-    /// The reason in words.
+    /// Returns a human-readable reason.
     #[must_use]
     pub fn why(self) -> &'static str {
         match self {
@@ -55,14 +55,14 @@ impl LeftOut {
 }
 
 impl Entry {
-    /// Set for a directory whose content was left out on purpose.
+    /// Returns the reason if this is a directory whose content was deliberately excluded.
     #[must_use]
     pub fn left_out(&self) -> Option<LeftOut> {
         self.attributes.as_ref()?.left_out
     }
 }
 
-/// Whether a reader would take rules back.
+/// Whether `rules` are within the limits that a reader enforces.
 pub(crate) fn are_rules(rules: &[String]) -> bool {
     rules.len() <= EXCLUDE_RULES_MAX && rules.iter().all(|rule| rule.len() <= EXCLUDE_RULE_LEN_MAX)
 }

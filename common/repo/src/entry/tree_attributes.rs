@@ -1,5 +1,5 @@
-//! What the entry of a whole tree has besides: the directories above it, and names of owners for which the root itself has
-//! no room. Earlier versions pass over both.
+//! Attributes that only the top entry of a tree carries: its ancestor directories, the owner names that do not fit in
+//! the root's own tables, and the source kind. Earlier versions ignore them.
 
 use crate::{
     codec::{Reader, put_bytes, put_signed, put_varint},
@@ -12,40 +12,41 @@ use holdfast_core::{
 };
 use std::collections::BTreeMap;
 
-/// Longest name of an owner.
+/// Maximum length of an owner name.
 const NAME_MAX: usize = 4096;
-/// Most owners in the table of a root.
+/// Maximum number of owners in a root's table.
 pub(crate) const OWNERS_MAX: usize = 2048;
-/// Most in the one of a tree: more than a root object can hold.
+/// Maximum number of owners in a tree's overflow table. A root object cannot hold this many.
 const MORE_OWNERS_MAX: usize = 64 * 1024;
 
-/// Names of users or groups by their numbers.
+/// User or group names by numeric ID.
 pub(crate) type Owners = BTreeMap<u32, Vec<u8>>;
 
-/// A directory above a tree. It is no part of the snapshot, but a restore to another host may have to make it.
+/// An ancestor directory of a tree. It is not part of the snapshot, but a restore to another host may have to create
+/// it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DirAbove {
-    /// Permission bits, with set-uid, set-gid and sticky.
+    /// Permission bits, including setuid, setgid and sticky.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user ID.
     pub uid: u32,
-    /// Group.
+    /// The group ID.
     pub gid: u32,
-    /// Last change.
+    /// Modification time.
     pub mtime: Timestamp,
     /// All of its extended attributes.
     pub xattrs: Xattrs,
 }
 
-/// What only a tree's own entry has.
+/// The attributes that only the top entry of a tree has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TreeAttributes {
-    /// The last of the directories that lead from `/` to the tree, its parent being the last one. Those above them stand with
-    /// an earlier tree, or are not known.
+    /// The nearest ancestors of the tree, outermost first and ending with its parent. Ancestors closer to `/` are
+    /// either stored with an earlier tree or unknown.
     pub above: Vec<DirAbove>,
-    /// Names of users beyond those of the root's own table.
+    /// User names that do not fit in the root's own table.
     pub users: Owners,
-    /// Names of groups, likewise.
+    /// Group names that do not fit in the root's own table.
     pub groups: Owners,
     /// On a root's first tree: the source kind, unless it is files or PostgreSQL.
     pub source_kind: Option<Name>,
@@ -63,7 +64,7 @@ impl TreeAttributes {
         kind.map_err(|_| reader.bad("its source kind is not a valid name"))
     }
 
-    /// The directories above, encoded; nothing for none.
+    /// Encodes the ancestor directories. Returns `None` if there are none.
     pub(crate) fn encode_above(&self) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         put_varint(&mut out, self.above.len() as u64);
@@ -78,7 +79,7 @@ impl TreeAttributes {
         (!self.above.is_empty()).then_some(out)
     }
 
-    /// Reads what [`Self::encode_above`] wrote.
+    /// Decodes the output of [`Self::encode_above`].
     pub(crate) fn decode_above(reader: &mut Reader<'_>) -> Result<Vec<DirAbove>, RepoError> {
         let mut above = Vec::new();
         for _ in 0..reader.count(6, DIR_DEPTH_MAX)? {
@@ -106,7 +107,7 @@ impl TreeAttributes {
         Ok(above)
     }
 
-    /// Further names of owners, encoded; nothing for none.
+    /// Encodes the overflow tables of owner names. Returns `None` if both are empty.
     pub(crate) fn encode_owners(&self) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         put_owners(&mut out, &self.users);
@@ -114,7 +115,7 @@ impl TreeAttributes {
         (!self.users.is_empty() || !self.groups.is_empty()).then_some(out)
     }
 
-    /// Reads what [`Self::encode_owners`] wrote: users and groups.
+    /// Decodes the output of [`Self::encode_owners`] into users and groups.
     pub(crate) fn decode_owners(reader: &mut Reader<'_>) -> Result<(Owners, Owners), RepoError> {
         let (users, groups) = (
             read_owners(reader, MORE_OWNERS_MAX)?,
@@ -127,7 +128,7 @@ impl TreeAttributes {
     }
 }
 
-/// Appends a table of names.
+/// Appends a table of owner names.
 pub(crate) fn put_owners(out: &mut Vec<u8>, owners: &Owners) {
     put_varint(out, owners.len() as u64);
     for (id, name) in owners {
@@ -136,7 +137,7 @@ pub(crate) fn put_owners(out: &mut Vec<u8>, owners: &Owners) {
     }
 }
 
-/// Reads the table of a root.
+/// Reads one of a root's tables of owner names.
 pub(crate) fn read_root_owners(reader: &mut Reader<'_>) -> Result<Owners, RepoError> {
     read_owners(reader, OWNERS_MAX)
 }
@@ -189,7 +190,7 @@ mod tests {
         }
     }
 
-    /// What comes back of a root's private part.
+    /// Encodes a root with this sealed part, opens it, and returns the decoded sealed part.
     fn through_a_root(sealed: &RootSealed) -> Result<RootSealed, RepoError> {
         let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
         let clear = RootClear {
@@ -263,15 +264,18 @@ mod tests {
         };
         assert_eq!(sealed.set_owners(names(5000), names(10)), 0);
         assert_eq!((sealed.users.len(), sealed.groups.len()), (OWNERS_MAX, 10));
-        let back = through_a_root(&sealed).unwrap();
-        let all: Owners = back.all_users().map(|(id, name)| (id, name.to_vec())).collect();
-        assert_eq!((all, back.all_groups().count()), (names(5000), 10));
-        // Beyond all room it is said how many are missing, and what is there still makes a root.
+        let decoded = through_a_root(&sealed).unwrap();
+        let all: Owners = decoded
+            .all_users()
+            .map(|(id, name)| (id, name.to_vec()))
+            .collect();
+        assert_eq!((all, decoded.all_groups().count()), (names(5000), 10));
+        // If even the overflow tables are full, the omitted names are counted and the root is still valid.
         let left_out = sealed.set_owners(names(20_000), names(20_000));
         assert!(left_out > 0);
-        let back = through_a_root(&sealed).unwrap();
+        let decoded = through_a_root(&sealed).unwrap();
         assert_eq!(
-            back.all_users().count() + back.all_groups().count() + left_out,
+            decoded.all_users().count() + decoded.all_groups().count() + left_out,
             40_000
         );
         sealed.shorten();

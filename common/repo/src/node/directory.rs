@@ -1,5 +1,5 @@
-//! Directories as trees of bounded nodes, cut by the names in them, so that one changed entry
-//! rewrites one leaf and the path above it, however large the directory is.
+//! Encodes a directory as a tree of bounded nodes. Node boundaries depend on the entry names, so one changed entry
+//! rewrites only one leaf and its ancestors, however large the directory is.
 
 use crate::{
     blob::{Kind, Link, Links},
@@ -17,24 +17,25 @@ use holdfast_core::{
 };
 use std::ops::Deref;
 
-/// A leaf may be cut from here on …
+/// Minimum number of entries before a leaf may end at a boundary name.
 const LEAF_MIN: usize = 128;
-/// … at one name in so many …
+/// On average, one name in this many is a boundary.
 const LEAF_CUT_ONE_IN: u64 = 256;
-/// … and must be here. With 8 chunks a file, links stay within their bound too.
+/// Maximum number of entries in a leaf. With 8 chunks per file, the links also stay within their limit.
 const LEAF_MAX: usize = 1000;
-/// A leaf is cut before its links or its payload pass these.
+/// A leaf also ends before its links or its payload would exceed these limits.
 const LEAF_LINKS_MAX: usize = 1024;
 const LEAF_PAYLOAD_MAX: usize = 512 * 1024;
 
 /// A child of an index node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IndexChild {
-    /// The first name in it: a look-up goes to the last child whose first name is not greater.
+    /// The child's first name. A lookup descends into the last child whose first name is not greater than the name
+    /// sought.
     pub first_name: Vec<u8>,
-    /// Entries in and below it.
+    /// Number of entries in the child's subtree.
     pub entries: u64,
-    /// The node.
+    /// The child node's ID.
     pub id: ChunkId,
 }
 
@@ -43,7 +44,7 @@ pub struct IndexChild {
 pub enum DirNode {
     /// Entries, sorted by name.
     Leaf(Vec<Entry>),
-    /// Further nodes, sorted by their first names.
+    /// Child nodes, sorted by their first names.
     Index(Vec<IndexChild>),
 }
 
@@ -100,8 +101,8 @@ impl DirNode {
     }
 }
 
-/// The version of a node whose longest name has that length. Always the first one that will do: equal content gets equal ids,
-/// and earlier versions read whatever they can.
+/// Returns the lowest node version that allows names of length `longest`. Equal content then gets equal IDs, and older
+/// releases can read as many nodes as possible.
 fn version_for(longest: usize) -> u8 {
     if longest > SHORT_NAME_MAX {
         LONG_NAMES_VERSION
@@ -110,8 +111,8 @@ fn version_for(longest: usize) -> u8 {
     }
 }
 
-/// Builds a directory's nodes from its entries, pushed in the order of their names. Keys are borrowed, or
-/// shared by builders that outlive the call.
+/// Builds a directory's nodes from entries that are pushed in name order. `K` is a reference to the keys, or a shared
+/// pointer for a long-lived builder.
 #[derive(Debug)]
 pub struct DirBuilder<K> {
     keys: K,
@@ -119,7 +120,7 @@ pub struct DirBuilder<K> {
     leaf_links: Vec<Link>,
     leaf_entries: usize,
     leaf_first: Vec<u8>,
-    /// Length of its longest name.
+    /// Length of the longest name in the current leaf.
     leaf_longest: usize,
     last_name: Option<Vec<u8>>,
     leaves: Vec<IndexChild>,
@@ -128,21 +129,21 @@ pub struct DirBuilder<K> {
     bytes: u64,
 }
 
-/// A directory that was built.
+/// The result of building a directory.
 #[derive(Debug)]
 pub struct BuiltDir {
     /// The top node's id.
     pub id: ChunkId,
-    /// Regular files in and below it.
+    /// Number of regular files in the directory and its subdirectories.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of those files.
     pub bytes: u64,
-    /// Nodes, children before parents; those taken with [`DirBuilder::take_nodes`] are not among them.
+    /// The nodes, children before parents. Excludes those already returned by [`DirBuilder::take_nodes`].
     pub nodes: Vec<NodeDraft>,
 }
 
 impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
-    /// An empty directory.
+    /// Starts an empty directory.
     #[must_use]
     pub fn new(keys: K) -> Self {
         Self {
@@ -163,9 +164,8 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
     /// Adds the next entry.
     ///
     /// # Errors
-    /// `Malformed` when names are not strictly ascending or not safe, or when the entry itself is one that
-    /// no reader would accept (a file's size that is not the sum of its inline chunks, a mode beyond
-    /// permissions).
+    /// `Malformed` if the name is unsafe or not strictly ascending, or if a reader would reject the entry (for example,
+    /// a file size that is not the sum of its inline chunks, or a mode with non-permission bits).
     pub fn push(&mut self, entry: &Entry) -> Result<(), RepoError> {
         if !Entry::is_safe_name(&entry.name)
             || self.last_name.as_ref().is_some_and(|last| *last >= entry.name)
@@ -185,7 +185,7 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
         let (at, links_at) = (self.leaf.len(), self.leaf_links.len());
         entry.encode_into(&mut self.leaf, &mut self.leaf_links);
         if self.leaf_entries > 0 && self.leaf.len() > LEAF_PAYLOAD_MAX {
-            // Extended attributes can be long: the entry begins a leaf of its own.
+            // Extended attributes can be long, so move the entry to the start of a new leaf.
             let (entry_bytes, entry_links) = (self.leaf.split_off(at), self.leaf_links.split_off(links_at));
             self.end_leaf();
             (self.leaf, self.leaf_links) = (entry_bytes, entry_links);
@@ -196,7 +196,7 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
         match &entry.kind {
             EntryKind::File { size, .. } => {
                 self.files = self.files.saturating_add(1);
-                // Sparse files can claim more than all disks hold.
+                // Saturate, because sparse files can claim more bytes than any disk holds.
                 self.bytes = self.bytes.saturating_add(*size);
             }
             EntryKind::Dir { files, bytes, .. } => {
@@ -212,15 +212,15 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
         Ok(())
     }
 
-    /// Nodes that are finished already, so that a huge directory need not be held whole.
+    /// Removes and returns the finished nodes, so that a huge directory need not be held in memory.
     pub fn take_nodes(&mut self) -> Vec<NodeDraft> {
         std::mem::take(&mut self.nodes)
     }
 
-    /// Ends the directory.
+    /// Finishes the directory.
     ///
     /// # Errors
-    /// `TooLarge` beyond the depth bound.
+    /// `TooLarge` if the tree exceeds the depth limit.
     pub fn finish(mut self) -> Result<BuiltDir, RepoError> {
         if self.leaf_entries > 0 || self.leaves.is_empty() {
             self.end_leaf();
@@ -260,7 +260,7 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
         self.nodes.push(draft);
     }
 
-    /// One level of index nodes over `children`, cut like leaves are.
+    /// Builds one level of index nodes over `children`, split by the same rules as leaves.
     fn index_level(&mut self, children: &[IndexChild]) -> Vec<IndexChild> {
         let mut level = Vec::new();
         let mut start = 0;
@@ -312,10 +312,11 @@ const _: () = assert!(LEAF_PAYLOAD_MAX >= ATTRIBUTES_LEN_MAX + 16 * 1024);
 const _: () = assert!(LEAF_MAX * (FILE_NAME_MAX + 16) <= NODE_PAYLOAD_MAX);
 const _: () = assert!(LEAF_LINKS_MAX <= NODE_LINKS_MAX && LEAF_MAX <= NODE_LINKS_MAX);
 
-/// Whether a node begins at this name. Depends on the name alone: entries that change, come or go
-/// leave the other boundaries where they are.
+/// Whether a new node may begin at `name`. This depends only on the name, so changing, adding or removing entries does
+/// not move other boundaries.
 fn is_cut_name(name: &[u8]) -> bool {
-    // FNV-1a, then mixed: cheap, and nothing secret hangs on it (the name is inside the sealed part).
+    // FNV-1a with a final mix. A cheap hash suffices, because no secret depends on it: the name is inside the sealed
+    // part.
     let hash = name.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     });
@@ -384,9 +385,9 @@ mod tests {
             assert_eq!(built.files, u64::from(count));
             assert_eq!(built.bytes, u64::from(count) * 10);
             let nodes = built.nodes.into_iter().map(|node| (node.id, node)).collect();
-            let mut back = Vec::new();
-            collect(&nodes, built.id, &mut back);
-            assert_eq!(back, entries);
+            let mut decoded = Vec::new();
+            collect(&nodes, built.id, &mut decoded);
+            assert_eq!(decoded, entries);
         }
     }
 
@@ -429,9 +430,9 @@ mod tests {
                 .all(|node| node.payload.len() <= LEAF_PAYLOAD_MAX + 16)
         );
         let nodes = built.nodes.into_iter().map(|node| (node.id, node)).collect();
-        let mut back = Vec::new();
-        collect(&nodes, built.id, &mut back);
-        assert_eq!(back, entries);
+        let mut decoded = Vec::new();
+        collect(&nodes, built.id, &mut decoded);
+        assert_eq!(decoded, entries);
     }
 
     #[test]
@@ -467,16 +468,16 @@ mod tests {
 
     #[test]
     fn only_nodes_with_a_long_name_are_of_the_later_version() {
-        // Some 30 leaves; in one of them is a long name, which begins no leaf.
+        // About 30 leaves. One gets a long name that is not its first.
         let mut entries: Vec<_> = (0..10_000).map(file).collect();
         let plain = build(&entries).nodes;
         assert!(plain.iter().all(|node| node.payload[0] == NODE_VERSION));
         entries[5000].name.resize(SHORT_NAME_MAX + 1, b'x');
         let built = build(&entries);
-        let later = |node: &&NodeDraft| node.payload[0] == LONG_NAMES_VERSION;
-        assert_eq!(built.nodes.iter().filter(later).count(), 1);
+        let has_long_names_version = |node: &&NodeDraft| node.payload[0] == LONG_NAMES_VERSION;
+        assert_eq!(built.nodes.iter().filter(has_long_names_version).count(), 1);
         let known: Vec<ChunkId> = plain.iter().map(|node| node.id).collect();
-        // That leaf, and the index above it.
+        // That leaf and the index above it.
         assert_eq!(
             built
                 .nodes
@@ -486,9 +487,9 @@ mod tests {
             2
         );
         let nodes = built.nodes.into_iter().map(|node| (node.id, node)).collect();
-        let mut back = Vec::new();
-        collect(&nodes, built.id, &mut back);
-        assert_eq!(back, entries);
+        let mut decoded = Vec::new();
+        collect(&nodes, built.id, &mut decoded);
+        assert_eq!(decoded, entries);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Files of many chunks as trees of bounded nodes, cut by the chunks in them.
+//! Encodes a file with many chunks as a tree of bounded nodes. Node boundaries depend on the chunk IDs.
 
 use crate::{
     blob::{Kind, Link, Links},
@@ -11,22 +11,23 @@ use crate::{
 };
 use holdfast_core::{ChunkId, limits::NODE_DEPTH_MAX};
 
-/// As for directories: where a node may, and must, be cut.
+/// As for directories: the minimum number of entries before a boundary, the average distance between boundaries, and
+/// the maximum number of entries.
 const NODE_MIN: usize = 256;
 const NODE_CUT_ONE_IN: u32 = 512;
 const NODE_MAX: usize = 1024;
-/// Longest payload of a leaf that a writer makes.
+/// A writer ends a leaf once its payload exceeds this size.
 const LEAF_BYTES_MAX: usize = 512 * 1024;
 
-/// The only kind of entry in an index node.
+/// The tag of the only kind of entry in an index node.
 const CHILD: u8 = 0;
 
 /// A decoded node of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FileNode {
-    /// Segments in the order of the file.
+    /// Segments in file order.
     Leaf(Vec<Segment>),
-    /// Further nodes, each with the bytes of content below it.
+    /// Child nodes, each with the number of content bytes in its subtree.
     Index(Vec<(ChunkId, u64)>),
 }
 
@@ -60,11 +61,11 @@ impl FileNode {
     }
 }
 
-/// Collects a file's segments in order and makes its content reference.
+/// Collects a file's segments in order and builds its content reference.
 #[derive(Debug, Default)]
 pub struct FileBuilder {
     leaf: Leaf,
-    /// The chunks, as long as they could stand in the directory entry.
+    /// The chunks so far, while they could still be stored inline in the directory entry.
     inline: Vec<ChunkRef>,
     needs_node: bool,
     children: Vec<(ChunkId, u64)>,
@@ -82,7 +83,7 @@ impl FileBuilder {
     /// Adds the next segment.
     ///
     /// # Errors
-    /// `Malformed` for a segment that no reader would take.
+    /// `Malformed` for a segment that a reader would reject.
     pub fn push(&mut self, keys: &VaultKeys, segment: impl Into<Segment>) -> Result<(), RepoError> {
         let segment = segment.into();
         if self.is_full_for(&segment) {
@@ -108,15 +109,15 @@ impl FileBuilder {
             || encoder.body.len() > LEAF_BYTES_MAX
     }
 
-    /// Nodes that are finished already.
+    /// Removes and returns the finished nodes.
     pub fn take_nodes(&mut self) -> Vec<NodeDraft> {
         std::mem::take(&mut self.nodes)
     }
 
-    /// Ends the file: its content, and the nodes not taken yet, children first.
+    /// Finishes the file. Returns its content reference and the remaining nodes, children first.
     ///
     /// # Errors
-    /// `TooLarge` beyond the depth bound.
+    /// `TooLarge` if the tree exceeds the depth limit.
     pub fn finish(mut self, keys: &VaultKeys) -> Result<(Content, Vec<NodeDraft>), RepoError> {
         if !self.needs_node {
             return Ok((Content::Inline(self.inline), self.nodes));
@@ -183,7 +184,7 @@ impl FileBuilder {
     }
 }
 
-/// Whether a node begins at this chunk; ids are hashes, so their bits serve as they are.
+/// Whether a new node may begin at this chunk. IDs are already hashes, so their bits are used directly.
 fn is_cut(id: &ChunkId) -> bool {
     let [a, b, c, d, ..] = *id.as_bytes();
     u32::from_le_bytes([a, b, c, d]).is_multiple_of(NODE_CUT_ONE_IN)
@@ -235,10 +236,10 @@ mod tests {
             let (Content::Node(top), nodes) = build(count, 0) else {
                 panic!("inline")
             };
-            let mut back = Vec::new();
-            collect(&nodes, top, &mut back);
+            let mut decoded = Vec::new();
+            collect(&nodes, top, &mut decoded);
             assert_eq!(
-                back,
+                decoded,
                 (0..count).map(|i| Segment::Whole(chunk(i))).collect::<Vec<_>>()
             );
         }

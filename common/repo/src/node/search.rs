@@ -1,5 +1,5 @@
-//! Looking names up in a directory in their order: which node must be read next, and which need not be. It reads
-//! nothing itself: whoever holds it opens the nodes that it asks for.
+//! Looks up names in a directory's node tree in ascending order, and skips the nodes that cannot contain them. It does
+//! no I/O: the caller opens the nodes that the search requests.
 
 use crate::{
     entry::Entry,
@@ -9,12 +9,12 @@ use crate::{
 use holdfast_core::{ChunkId, limits::NODE_DEPTH_MAX};
 use std::{cmp::Ordering, iter::Peekable, vec};
 
-/// Where a search stands: one leaf at most is held at a time.
+/// The state of a search. It holds at most one leaf at a time.
 #[derive(Debug, Default)]
 pub struct DirSearch {
-    /// Nodes that were not opened, the next one last.
+    /// A stack of unopened nodes, with the next one on top.
     rest: Vec<Unopened>,
-    /// Level of the node that was asked for last.
+    /// The depth of the most recently requested node.
     level: usize,
     leaf: Option<Peekable<vec::IntoIter<Entry>>>,
 }
@@ -22,23 +22,23 @@ pub struct DirSearch {
 #[derive(Debug)]
 struct Unopened {
     id: ChunkId,
-    /// Nothing in it has a lower name.
+    /// A lower bound for the names in the node.
     first: Vec<u8>,
     level: usize,
 }
 
-/// What a search needs, or found.
+/// The result of a lookup step: the answer, or a node that is needed first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Sought {
-    /// The entry, or that there is none of that name. An entry is given out once.
+    /// The entry, or `None` if the name does not exist. Each entry is returned only once.
     Entry(Option<Entry>),
-    /// This node must be opened and handed to [`DirSearch::opened`] first. Who cannot open it may ask again: it is
-    /// then passed over, as if it had been empty.
+    /// The caller must first open this node and pass it to [`DirSearch::opened`]. If it cannot be opened, seeking again
+    /// skips it as if it were empty.
     Node(ChunkId),
 }
 
 impl DirSearch {
-    /// Before the first entry of the directory whose top node is `top`; without one, nothing is ever found.
+    /// Starts before the first entry of the directory whose top node is `top`. With `None`, the directory is empty.
     #[must_use]
     pub fn new(top: Option<ChunkId>) -> Self {
         let top = top.map(|id| Unopened {
@@ -52,7 +52,7 @@ impl DirSearch {
         }
     }
 
-    /// Looks for a name, which must be greater than those looked for before.
+    /// Looks up `name`, which must be greater than all names looked up before.
     pub fn seek(&mut self, name: &[u8]) -> Sought {
         while let Some(entry) = self.leaf.as_mut().and_then(Peekable::peek) {
             match entry.name[..].cmp(name) {
@@ -80,16 +80,16 @@ impl DirSearch {
         let _ = self.leaf.as_mut().and_then(Iterator::next);
     }
 
-    /// The nodes that come after the one asked for last, as far as they are on its level: worth reading with it.
+    /// Returns the nodes that follow the most recently requested one on the same level, for prefetching.
     pub fn coming(&self) -> impl Iterator<Item = ChunkId> {
         let siblings = self.rest.iter().rev().take_while(|node| node.level == self.level);
         siblings.map(|node| node.id)
     }
 
-    /// Takes the node that was asked for last.
+    /// Supplies the most recently requested node.
     ///
     /// # Errors
-    /// `Malformed` when nodes are nested more deeply than any that are written.
+    /// `Malformed` if the nodes exceed the depth limit.
     pub fn opened(&mut self, node: DirNode) -> Result<(), RepoError> {
         match node {
             DirNode::Leaf(entries) => self.leaf = Some(entries.into_iter().peekable()),
@@ -138,7 +138,7 @@ mod tests {
         }
     }
 
-    /// A directory of these names: its top, and its nodes.
+    /// Builds a directory with these names. Returns its top node's ID and all its nodes.
     fn directory(names: &BTreeSet<u32>) -> (ChunkId, HashMap<ChunkId, DirNode>) {
         let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
         let mut builder = DirBuilder::new(&keys);
@@ -153,7 +153,7 @@ mod tests {
         (built.id, nodes.collect())
     }
 
-    /// Looks all names up; what was found, and how many nodes were opened.
+    /// Looks up all `names`. Returns those found and the number of nodes opened.
     fn find(
         names: &[u32],
         top: ChunkId,
@@ -165,8 +165,8 @@ mod tests {
         for name in names {
             loop {
                 match search.seek(&entry(*name).name) {
-                    Sought::Entry(Some(there)) => {
-                        assert_eq!(there, entry(*name));
+                    Sought::Entry(Some(found_entry)) => {
+                        assert_eq!(found_entry, entry(*name));
                         found.push(*name);
                         break;
                     }
@@ -194,7 +194,7 @@ mod tests {
             let (found, opened) = find(&wanted, top, &nodes, None);
             let there: Vec<u32> = wanted.iter().copied().filter(|name| names.contains(name)).collect();
             prop_assert_eq!(found, there);
-            // The path to each, at most; a tree of so few has two levels.
+            // At most one path per name. A tree this small has two levels.
             prop_assert!(opened <= 1 + wanted.len());
         }
     }
@@ -214,12 +214,12 @@ mod tests {
         let (top, nodes) = directory(&names);
         let is_leaf = |node: &DirNode| matches!(node, DirNode::Leaf(_));
         let (lost, _) = nodes.iter().find(|(_, node)| is_leaf(node)).unwrap();
-        let DirNode::Leaf(gone) = &nodes[lost] else {
+        let DirNode::Leaf(lost_entries) = &nodes[lost] else {
             panic!("a leaf")
         };
         let all: Vec<u32> = names.iter().copied().collect();
         let (found, _) = find(&all, top, &nodes, Some(*lost));
-        assert_eq!(found.len() + gone.len(), all.len());
+        assert_eq!(found.len() + lost_entries.len(), all.len());
     }
 
     #[test]

@@ -15,73 +15,79 @@ impl RootSealed {
         attributes.of_tree.as_ref()?.source_kind.as_ref()
     }
 
-    /// Takes the names of owners that occur, as many as there is room for; says how many there is none for.
+    /// Stores as many owner names as fit, using the first tree for overflow. Returns the number of names left out.
     pub fn set_owners(
         &mut self,
         mut users: BTreeMap<u32, Vec<u8>>,
         mut groups: BTreeMap<u32, Vec<u8>>,
     ) -> usize {
-        let mut room = ROOT_OWNERS_LEN_MAX;
+        let mut remaining = ROOT_OWNERS_LEN_MAX;
         let mut left_out = 0;
-        let mut beyond = |owners: &mut Owners| {
+        let mut split_overflow = |owners: &mut Owners| {
             let Some(first) = owners.keys().nth(OWNERS_MAX).copied() else {
                 return Owners::new();
             };
-            let mut more = owners.split_off(&first);
-            more.retain(|_, name| {
-                // At most five bytes for its number, and two for its length.
+            let mut overflow = owners.split_off(&first);
+            overflow.retain(|_, name| {
+                // At most five bytes for the ID and two for the name's length.
                 let len = name.len() + 7;
-                let fits = len <= room;
-                room -= if fits { len } else { 0 };
+                let fits = len <= remaining;
+                remaining -= if fits { len } else { 0 };
                 left_out += usize::from(!fits);
                 fits
             });
-            more
+            overflow
         };
-        let (more_users, more_groups) = (beyond(&mut users), beyond(&mut groups));
+        let (overflow_users, overflow_groups) = (split_overflow(&mut users), split_overflow(&mut groups));
         (self.users, self.groups) = (users, groups);
-        if more_users.is_empty() && more_groups.is_empty() {
+        if overflow_users.is_empty() && overflow_groups.is_empty() {
             return left_out;
         }
         match self.trees.first_mut() {
             Some(tree) => {
                 let tree = tree.entry.tree_attributes();
-                (tree.users, tree.groups) = (more_users, more_groups);
+                (tree.users, tree.groups) = (overflow_users, overflow_groups);
                 left_out
             }
-            None => left_out + more_users.len() + more_groups.len(),
+            None => left_out + overflow_users.len() + overflow_groups.len(),
         }
     }
 
-    /// All users of whom the name is known.
+    /// All users whose names were recorded.
     pub fn all_users(&self) -> impl Iterator<Item = (u32, &[u8])> {
         self.all(&self.users, |tree| &tree.users)
     }
 
-    /// All groups of which the name is known.
+    /// All groups whose names were recorded.
     pub fn all_groups(&self) -> impl Iterator<Item = (u32, &[u8])> {
         self.all(&self.groups, |tree| &tree.groups)
     }
 
     fn all<'s>(
         &'s self,
-        own: &'s Owners,
+        root_table: &'s Owners,
         of_tree: impl Fn(&'s TreeAttributes) -> &'s Owners,
     ) -> impl Iterator<Item = (u32, &'s [u8])> {
         let trees = self
             .trees
             .iter()
             .filter_map(|tree| tree.entry.attributes.as_ref());
-        let further = trees.filter_map(|more| more.of_tree.as_deref()).flat_map(of_tree);
-        own.iter().chain(further).map(|(id, name)| (*id, name.as_slice()))
+        let overflow = trees
+            .filter_map(|attrs| attrs.of_tree.as_deref())
+            .flat_map(of_tree);
+        root_table
+            .iter()
+            .chain(overflow)
+            .map(|(id, name)| (*id, name.as_slice()))
     }
 
-    /// Lets go of what restores can do without, for a root that would be too large otherwise.
+    /// Drops all tree attributes: ancestors, overflow owner names and the source kind. Used when the root would
+    /// otherwise be too large; a restore of files works without them.
     pub fn shorten(&mut self) {
         for tree in &mut self.trees {
-            if let Some(mut more) = tree.entry.attributes.take() {
-                more.of_tree = None;
-                tree.entry.attributes = more.boxed();
+            if let Some(mut attrs) = tree.entry.attributes.take() {
+                attrs.of_tree = None;
+                tree.entry.attributes = attrs.boxed();
             }
         }
     }

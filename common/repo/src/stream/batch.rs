@@ -121,7 +121,7 @@ impl Batch {
         self.cursor.as_deref()
     }
 
-    /// Its offsets and last time. The time of an empty batch is 0.
+    /// The batch's offsets and last time. The time of an empty batch is 0.
     #[must_use]
     pub fn range(&self) -> StreamRange {
         self.range
@@ -133,13 +133,13 @@ impl Batch {
         self.records().next().map(|record| record.time)
     }
 
-    /// Whether it has no records, not even a heartbeat.
+    /// Whether the batch has no records, not even a heartbeat.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// An upper bound on its length as a range entry.
+    /// An upper bound on the batch's length as a range entry.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         OVERHEAD_MAX + self.records.len() + self.cursor().map_or(0, <[u8]>::len)

@@ -28,7 +28,7 @@ const BODY_MAX: usize = STREAM_FRAME_MAX - HEADER_LEN - TAG_LEN;
 const COMPRESS_MIN: usize = 64 << 10;
 /// Frames are short-lived, so speed matters more than size.
 const LEVEL: i32 = 1;
-/// Compression must save at least one byte in this many.
+/// Compression is used only if it saves more than the body's length divided by this.
 const WORTH_ONE_IN: usize = 32;
 /// Each key encrypts one frame, so the nonce is constant.
 const NONCE: [u8; 12] = [0; 12];
@@ -36,7 +36,7 @@ const NONCE: [u8; 12] = [0; 12];
 /// A sealed batch. The range is readable without keys, and is authenticated when the frame is opened.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// Its offsets and last time.
+    /// The batch's offsets and last time.
     pub range: StreamRange,
     /// Header, ciphertext and tag.
     pub sealed: Vec<u8>,

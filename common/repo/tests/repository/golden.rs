@@ -1,10 +1,11 @@
-//! Golden files: bytes of version 1 that every later version must read, and bytes that it must still write.
+//! Golden files: bytes of format version 1 that every later release must read, and bytes that it must still write.
 //!
-//! Blobs and roots hold random nonces, so what is compared is what comes out of the committed bytes; what is
-//! deterministic (headers, payloads, directories, keys, ids) is compared byte for byte, and the layouts are
-//! written out here by hand from FORMAT.md, not with the crate's own encoders.
-//! `HOLDFAST_GOLDEN_WRITE=1 cargo test -p holdfast-repo golden -- --test-threads=1` makes missing files; delete
-//! one to renew it. A file of a released version is never renewed.
+//! Blobs and roots contain random nonces, so the tests compare the result of decoding the committed bytes.
+//! Deterministic data (headers, payloads, directories, keys, IDs) is compared byte for byte. The expected layouts are
+//! spelled out here from FORMAT.md, without the crate's own encoders.
+//!
+//! `HOLDFAST_GOLDEN_WRITE=1 cargo test -p holdfast-repo golden -- --test-threads=1` creates missing files; delete a
+//! file to regenerate it. Files of a released version are never regenerated.
 
 use crate::samples::{EPOCH_KEY, ID_KEY, VAULT, blob_bytes, entry, file, hex_bytes, keys, root, signer};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -16,7 +17,7 @@ use holdfast_repo::{
 };
 use std::path::PathBuf;
 
-/// The committed file, made first where it is missing and making was asked for.
+/// Reads a committed golden file. A missing file is created first if `HOLDFAST_GOLDEN_WRITE` is set.
 pub(crate) fn golden(name: &str, make: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
@@ -27,11 +28,11 @@ pub(crate) fn golden(name: &str, make: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
     std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// A committed file of deterministic bytes, which this version must still write.
-pub(crate) fn golden_exact(name: &str, made: &[u8]) {
+/// Asserts that deterministic output still equals the committed golden file.
+pub(crate) fn golden_exact(name: &str, actual: &[u8]) {
     assert!(
-        golden(name, || made.to_vec()) == made,
-        "{name}: written otherwise than before"
+        golden(name, || actual.to_vec()) == actual,
+        "{name}: the output differs from the golden file"
     );
 }
 
@@ -112,7 +113,7 @@ pub(crate) fn dir_leaf() -> NodeDraft {
     builder.finish().unwrap().nodes.remove(0)
 }
 
-/// A directory of one entry with everything that few entries have.
+/// A directory with one entry that has the rarely used attributes.
 fn dir_of_attributes() -> (Entry, NodeDraft) {
     let keys = keys();
     let mut entry = entry(b"f", EntryKind::Fifo);
@@ -133,7 +134,7 @@ fn dir_of_attributes() -> (Entry, NodeDraft) {
     (entry, builder.finish().unwrap().nodes.remove(0))
 }
 
-/// Two directories of which something was left out.
+/// A directory with two subdirectories whose content was excluded: a mount point and a tree with exclude rules.
 fn dir_of_left_out() -> (Vec<Entry>, NodeDraft) {
     let keys = keys();
     let dir = |name: &[u8], attributes: Attributes| {
@@ -202,7 +203,7 @@ fn open(id: ChunkId, blob: &[u8]) -> (BlobHeader, Vec<u8>) {
     )
 }
 
-/// A blob's header as FORMAT.md gives it.
+/// Builds a blob header as FORMAT.md specifies it.
 fn header_by_hand(
     codec: u8,
     kind: u8,
@@ -250,7 +251,7 @@ fn vault_keys_read_and_write_the_same_bytes() {
     let rotated = VaultKeys::decode(&by_hand).unwrap();
     assert_eq!(*rotated.encode(), by_hand);
     assert_eq!((rotated.vault(), rotated.current_epoch()), (VAULT, 200));
-    // What the first generation and epoch wrote stays readable after rotation.
+    // Data written with the first generation and epoch remains readable after a rotation.
     let old = golden("blob-data-raw.bin", || sealed_data(&raw_content()));
     let mut raw = Vec::new();
     let mut opener = Opener::new(rotated.into()).unwrap();
@@ -298,7 +299,7 @@ fn data_blobs_open_and_have_their_layout() {
         header.encode_into(&mut encoded);
         assert_eq!(encoded, by_hand);
     }
-    // The sealed part of the raw one, opened by hand.
+    // Decrypt the sealed part of the raw blob by hand.
     let id = data_id_by_hand(&raw_content());
     let (head, sealed) = raw_blob.split_at(60);
     let key = blake3::keyed_hash(&EPOCH_KEY, &[b"blob", &id.0[..]].concat());
@@ -371,8 +372,8 @@ fn file_nodes_open_and_have_their_layout() {
     assert_eq!(draft.payload, by_hand);
     let ids: Vec<_> = draft.links.0.iter().map(|link| link.id).collect();
     assert_eq!(ids, [chunk(1).id, ChunkId([2; 32])]);
-    let back = Node::decode(Kind::File, &draft.links, &draft.payload).unwrap();
-    assert_eq!(back, Node::File(FileNode::Leaf(segments.to_vec())));
+    let decoded = Node::decode(Kind::File, &draft.links, &draft.payload).unwrap();
+    assert_eq!(decoded, Node::File(FileNode::Leaf(segments.to_vec())));
 
     let index = file_index();
     golden_exact("payload-file-index.bin", &index.payload);
@@ -426,7 +427,7 @@ fn directory_nodes_open_and_have_their_layout() {
     assert_eq!(blob[..head_len], by_hand);
 
     let (with_attributes, draft) = dir_of_attributes();
-    let mut by_hand = vec![1, 0, 1, 1, b'f', 3, 2]; // version, leaf, one entry, its name, a pipe, sparse
+    let mut by_hand = vec![1, 0, 1, 1, b'f', 3, 2]; // version, leaf, one entry, its name, FIFO, sparse
     by_hand.extend_from_slice(&[0xa0, 0x03, 0xe8, 0x07, 100]);
     by_hand.extend_from_slice(&hex_bytes("80c49fd50c05"));
     by_hand.extend_from_slice(&[1, 0, 0xac, 0x02]);
@@ -436,8 +437,8 @@ fn directory_nodes_open_and_have_their_layout() {
     by_hand.extend_from_slice(&[4, 2, 0x90, 0x01]); // tag 4: immutable, no access times
     golden_exact("payload-dir-attributes.bin", &by_hand);
     assert_eq!(draft.payload, by_hand);
-    let back = Node::decode(Kind::Dir, &draft.links, &by_hand).unwrap();
-    assert_eq!(back, Node::Dir(DirNode::Leaf(vec![with_attributes])));
+    let decoded = Node::decode(Kind::Dir, &draft.links, &by_hand).unwrap();
+    assert_eq!(decoded, Node::Dir(DirNode::Leaf(vec![with_attributes])));
 
     let (left_out, draft) = dir_of_left_out();
     let mut by_hand = vec![1, 0, 2]; // version, leaf, two entries
@@ -452,8 +453,8 @@ fn directory_nodes_open_and_have_their_layout() {
     }
     golden_exact("payload-dir-left-out.bin", &by_hand);
     assert_eq!(draft.payload, by_hand);
-    let back = Node::decode(Kind::Dir, &draft.links, &by_hand).unwrap();
-    assert_eq!(back, Node::Dir(DirNode::Leaf(left_out)));
+    let decoded = Node::decode(Kind::Dir, &draft.links, &by_hand).unwrap();
+    assert_eq!(decoded, Node::Dir(DirNode::Leaf(left_out)));
 
     let index = dir_index();
     golden_exact("payload-dir-index.bin", &index.payload);
@@ -529,18 +530,18 @@ fn packs_verify_and_have_their_layout() {
 
 #[test]
 fn roots_open_and_have_their_layout() {
-    let wanted = root(dir_leaf().id);
-    let encode = || wanted.encode(&keys(), &signer(7)).unwrap();
+    let expected = root(dir_leaf().id);
+    let encode = || expected.encode(&keys(), &signer(7)).unwrap();
     let bytes = golden("root.bin", encode);
     let opened = Root::open(&bytes, &keys()).unwrap();
     let clear = RootClear::decode(&bytes).unwrap();
-    assert_eq!(opened.sealed, wanted.sealed);
+    assert_eq!(opened.sealed, expected.sealed);
     assert_eq!(opened.clear, clear);
     assert_eq!(
         (clear.signer, clear.epoch, clear.partial),
         (signer(7).public(), 1, true)
     );
-    assert_eq!(clear.source, wanted.clear.source);
+    assert_eq!(clear.source, expected.clear.source);
     assert_eq!(clear.top_nodes().collect::<Vec<_>>(), [dir_leaf().id]);
 
     let mut by_hand = b"HFROOT\0\x01\x01\0\0\0\x01\0".to_vec();
@@ -559,7 +560,7 @@ fn roots_open_and_have_their_layout() {
     assert_eq!(bytes[..end], by_hand);
     assert_eq!(encode()[..end], by_hand);
 
-    // The private part by hand.
+    // Decrypt the sealed part by hand.
     let sealed_len = u32::from_le_bytes(bytes[end..end + 4].try_into().unwrap()) as usize;
     let sealed = &bytes[end + 4..end + 4 + sealed_len];
     assert_eq!(bytes.len(), end + 4 + sealed_len + 32 + 64);

@@ -1,5 +1,5 @@
-//! Golden files of what was added to version 1 after its release. Earlier versions pass over it, or refuse just the node
-//! that holds it.
+//! Golden files for additions to format version 1 after its release. Earlier releases either ignore an addition or
+//! reject only the node that contains it.
 
 use crate::{
     golden::{dir_leaf, golden, golden_exact},
@@ -8,7 +8,7 @@ use crate::{
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use holdfast_repo::{DirAbove, DirBuilder, DirNode, EntryKind, Kind, Node, NodeDraft, Root};
 
-/// The top node of a directory of pipes.
+/// The top node of a directory of FIFOs with these names.
 fn dir_of(names: impl Iterator<Item = String>) -> NodeDraft {
     let keys = keys();
     let mut builder = DirBuilder::new(&*keys);
@@ -26,7 +26,7 @@ fn directory_nodes_with_long_names_are_of_version_2() {
     for (len, name) in [&[0xac, 0x02][..], &[2]].into_iter().zip(&names) {
         by_hand.extend_from_slice(len);
         by_hand.extend_from_slice(name.as_bytes());
-        by_hand.extend_from_slice(&[3, 0, 0xa0, 0x03, 0xe8, 0x07, 100]); // a pipe, no flags, mode and owners
+        by_hand.extend_from_slice(&[3, 0, 0xa0, 0x03, 0xe8, 0x07, 100]); // FIFO, no flags, mode and owners
         by_hand.extend_from_slice(&hex_bytes("80c49fd50c05"));
         by_hand.extend_from_slice(&[1, 0, 0xac, 0x02, 0]);
     }
@@ -46,7 +46,7 @@ fn directory_nodes_with_long_names_are_of_version_2() {
 
 #[test]
 fn roots_know_the_directories_above_their_trees_and_further_owners() {
-    let mut wanted = root(dir_leaf().id);
+    let mut expected = root(dir_leaf().id);
     let above = |mode, uid, xattrs: &[(&[u8], &[u8])]| DirAbove {
         mode,
         uid,
@@ -57,28 +57,28 @@ fn roots_know_the_directories_above_their_trees_and_further_owners() {
             .map(|(name, value)| (name.to_vec(), value.to_vec()))
             .collect(),
     };
-    let of_tree = wanted.sealed.trees[0].entry.tree_attributes();
-    of_tree.above = vec![above(0o755, 0, &[]), above(0o700, 1000, &[(b"user.e", b"x")])];
-    of_tree.users = [(5000, b"anna".to_vec())].into();
-    of_tree.groups = [(7, b"staff".to_vec())].into();
-    let bytes = golden("root-above.bin", || wanted.encode(&keys(), &signer(7)).unwrap());
-    assert_eq!(Root::open(&bytes, &keys()).unwrap().sealed, wanted.sealed);
-    assert_eq!(wanted.sealed.all_users().last(), Some((5000, &b"anna"[..])));
+    let tree_attrs = expected.sealed.trees[0].entry.tree_attributes();
+    tree_attrs.above = vec![above(0o755, 0, &[]), above(0o700, 1000, &[(b"user.e", b"x")])];
+    tree_attrs.users = [(5000, b"anna".to_vec())].into();
+    tree_attrs.groups = [(7, b"staff".to_vec())].into();
+    let bytes = golden("root-above.bin", || expected.encode(&keys(), &signer(7)).unwrap());
+    assert_eq!(Root::open(&bytes, &keys()).unwrap().sealed, expected.sealed);
+    assert_eq!(expected.sealed.all_users().last(), Some((5000, &b"anna"[..])));
 
     // The directories `/` and `/srv`: mode, owners, time, extended attributes.
     let time = hex_bytes("80c49fd50c05");
-    let of_root = [&[0xed, 0x03, 0, 100][..], &time, &[0]].concat();
-    let of_srv = [
+    let root_dir_bytes = [&[0xed, 0x03, 0, 100][..], &time, &[0]].concat();
+    let srv_dir_bytes = [
         &[0xc0, 0x03, 0xe8, 0x07, 100][..],
         &time,
         b"\x0a\x01\x06user.e\x01x",
     ]
     .concat();
-    let dirs = [&[2][..], &of_root, &of_srv].concat();
+    let dirs = [&[2][..], &root_dir_bytes, &srv_dir_bytes].concat();
     let mut by_hand = vec![2, 10, dirs.len() as u8];
     by_hand.extend_from_slice(&dirs);
     by_hand.extend_from_slice(b"\x0c\x10\x01\x88\x27\x04anna\x01\x07\x05staff");
-    // They end the tree's entry; behind it stand the root's own tables.
+    // These attributes end the tree's entry. The root's own owner tables follow.
     by_hand.extend_from_slice(b"\x02\0\x04root\xe8\x07\x05alice\x01\x64\x05users");
     let plain = private_part(&bytes);
     assert!(plain.ends_with(&by_hand), "{plain:02x?}");
@@ -86,10 +86,10 @@ fn roots_know_the_directories_above_their_trees_and_further_owners() {
 
 #[test]
 fn roots_record_the_source_kind_as_attribute_14() {
-    let mut wanted = root(dir_leaf().id);
-    assert_eq!(wanted.sealed.source_kind(), None);
-    wanted.sealed.trees[0].entry.tree_attributes().source_kind = "redis".parse().ok();
-    let bytes = wanted.encode(&keys(), &signer(7)).unwrap();
+    let mut expected = root(dir_leaf().id);
+    assert_eq!(expected.sealed.source_kind(), None);
+    expected.sealed.trees[0].entry.tree_attributes().source_kind = "redis".parse().ok();
+    let bytes = expected.encode(&keys(), &signer(7)).unwrap();
     let opened = Root::open(&bytes, &keys()).unwrap();
     assert_eq!(opened.sealed.source_kind().unwrap().as_str(), "redis");
     let (attributes, owners) = (
@@ -99,9 +99,9 @@ fn roots_record_the_source_kind_as_attribute_14() {
     assert!(private_part(&bytes).ends_with(&[attributes, owners].concat()));
 }
 
-/// What a golden root seals, opened by hand.
+/// Decrypts the sealed part of a golden root by hand.
 fn private_part(root: &[u8]) -> Vec<u8> {
-    // Behind its one link and that one's bit, and the length of the sealed part.
+    // The sealed part follows the root's single link, the link's flag byte and a length field.
     let link = root.windows(32).position(|window| window == dir_leaf().id.0);
     let (clear, rest) = root.split_at(link.unwrap() + 33);
     let sealed = &rest[4..rest.len() - 32 - 64];

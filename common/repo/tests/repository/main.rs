@@ -1,4 +1,4 @@
-//! Tests of the engine from outside: golden files, whole-pipeline properties, and damage.
+//! Tests of the repository format through its public API: golden files, pipeline round trips and corrupted input.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,7 +9,7 @@
 #![allow(
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "tests and measurements tell what they saw"
+    reason = "tests print their seeds and measurements"
 )]
 
 mod golden;

@@ -1,4 +1,4 @@
-//! Damaged and hostile bytes: an error every time, never wrong content, never a panic.
+//! Mutation tests: corrupted or hostile bytes must cause an error, never wrong content or a panic.
 
 use crate::{
     random::{Random, cases},
@@ -14,7 +14,7 @@ use holdfast_repo::{
 };
 use std::collections::HashMap;
 
-/// Changes bytes in one of the ways that disks, networks and attackers do; always to something else.
+/// Corrupts bytes as a disk, a network or an attacker might. The result always differs from `original`.
 fn mutate(random: &mut Random, original: &[u8]) -> Vec<u8> {
     loop {
         let mut bytes = original.to_vec();
@@ -53,7 +53,7 @@ struct Sample {
     id: PackId,
     bytes: Vec<u8>,
     directory: PackDirectory,
-    /// What each chunk holds in truth.
+    /// The original content of each chunk.
     truth: HashMap<ChunkId, Vec<u8>>,
 }
 
@@ -120,7 +120,7 @@ fn drafts() -> Vec<NodeDraft> {
     let mut all = dir.finish().unwrap().nodes;
     all.extend(long_names.finish().unwrap().nodes);
     all.extend(file.finish(&keys).unwrap().1);
-    // The last is the index above the leaves.
+    // The last node is the index above the leaves.
     all.extend(large.finish().unwrap().nodes.pop());
     all
 }
@@ -130,15 +130,15 @@ fn sample() -> Sample {
     let mut random = Random::new(1);
     let mut sealer = Sealer::new(keys.clone(), 3).unwrap();
     let mut writer = PackWriter::new(VAULT, Vec::new());
-    let mut truth = HashMap::new();
+    let mut contents = HashMap::new();
     for len in [0, 1, 50, 3000, 3000] {
         let content = random.content(len);
         let id = keys.data_id(&content);
         writer.push(&sealer.seal_data(id, &content).unwrap());
-        truth.insert(id, content);
+        contents.insert(id, content);
     }
     let small = drafts().swap_remove(0);
-    truth.insert(small.id, small.payload.clone());
+    contents.insert(small.id, small.payload.clone());
     writer.push(&sealer.seal_node(small).unwrap());
     let (id, bytes) = writer.finish();
     let directory = PackDirectory::verify(&bytes, id, VAULT).unwrap();
@@ -146,11 +146,11 @@ fn sample() -> Sample {
         id,
         bytes,
         directory,
-        truth,
+        truth: contents,
     }
 }
 
-/// Opens whatever `directory` says is there: only the truth may come out.
+/// Tries to open every blob that `directory` lists. A blob that opens must yield its original content.
 fn open_all(opener: &mut Opener, sample: &Sample, directory: &PackDirectory, bytes: &[u8]) {
     let mut raw = Vec::new();
     for entry in &directory.entries {
@@ -159,13 +159,17 @@ fn open_all(opener: &mut Opener, sample: &Sample, directory: &PackDirectory, byt
         };
         for id in sample.truth.keys().chain([&entry.id]) {
             if opener.open(*id, blob, &mut raw).is_ok() {
-                assert_eq!(sample.truth.get(id), Some(&raw), "wrong bytes came out of {id}");
+                assert_eq!(
+                    sample.truth.get(id),
+                    Some(&raw),
+                    "chunk {id} opened with wrong content"
+                );
             }
         }
     }
 }
 
-/// Puts a right hash below changed bytes, as an attacker without keys can.
+/// Recomputes the trailing hash of a modified pack, which an attacker can do without keys.
 fn rehash(mut bytes: Vec<u8>) -> (PackId, Vec<u8>) {
     let body = bytes.len().saturating_sub(32);
     bytes.truncate(body);
@@ -174,7 +178,7 @@ fn rehash(mut bytes: Vec<u8>) -> (PackId, Vec<u8>) {
     (id, bytes)
 }
 
-/// Puts right header checksums into a pack whose blobs' headers were changed.
+/// Recomputes the checksums of modified blob headers in a pack.
 fn repair_checksums(directory: &PackDirectory, bytes: &mut [u8]) {
     for entry in &directory.entries {
         let Some(blob) = bytes.get_mut(entry.offset as usize..) else {
@@ -201,7 +205,8 @@ fn damaged_packs_are_found_and_give_no_wrong_bytes() {
         if random.one_in(2) {
             repair_checksums(&sample.directory, &mut bytes);
         }
-        // Whoever holds no key can still make a pack that verifies: its blobs must not open as anything else.
+        // An attacker without keys can build a pack that verifies. Its blobs must still not open with different
+        // content.
         let (id, bytes) = rehash(bytes);
         if let Ok(directory) = PackDirectory::verify(&bytes, id, VAULT) {
             open_all(&mut opener, &sample, &directory, &bytes);
@@ -229,7 +234,7 @@ fn damaged_and_forged_roots_are_refused() {
         let mut bytes = mutate(random, &bytes);
         assert!(RootClear::decode(&bytes).is_err());
         assert!(Root::open(&bytes, &keys).is_err());
-        // Signed again by someone who has no key of the vault: the signature may hold, the MAC may not.
+        // An attacker without the vault's keys signs the root again. The signature may verify, but the MAC must not.
         if bytes.len() > signer_at + 32 + 64 {
             bytes[signer_at..signer_at + 32].copy_from_slice(&public);
             let signed = bytes.len() - 64;
@@ -257,7 +262,7 @@ fn sealed_nodes_that_were_damaged_do_not_open() {
     });
 }
 
-/// A holder of the vault's key may seal any payload: what decodes must be sound, and nothing may panic.
+/// A holder of the vault's key can seal any payload. A node that decodes must be valid, and decoding must not panic.
 #[test]
 fn hostile_payloads_decode_to_sound_nodes_or_not_at_all() {
     let drafts = drafts();
@@ -290,24 +295,27 @@ fn hostile_payloads_decode_to_sound_nodes_or_not_at_all() {
         }
     });
     println!("{sound} decoded, {refused} refused");
-    assert!(sound > 0 && refused > 0, "the mutations reach only one side");
+    assert!(
+        sound > 0 && refused > 0,
+        "the mutations must produce both valid and invalid payloads"
+    );
 }
 
 fn check(keys: &VaultKeys, node: &Node) {
     match node {
         Node::Dir(DirNode::Leaf(entries)) => {
-            // Whatever is read can be written again, and reads back the same.
+            // Decoded entries can be encoded again, and then decode to the same values.
             let mut builder = DirBuilder::new(keys);
             entries.iter().for_each(|entry| builder.push(entry).unwrap());
-            let mut back = Vec::new();
+            let mut decoded = Vec::new();
             for draft in builder.finish().unwrap().nodes {
-                if let Ok(Node::Dir(DirNode::Leaf(more))) =
+                if let Ok(Node::Dir(DirNode::Leaf(leaf_entries))) =
                     Node::decode(Kind::Dir, &draft.links, &draft.payload)
                 {
-                    back.extend(more);
+                    decoded.extend(leaf_entries);
                 }
             }
-            assert_eq!(&back, entries);
+            assert_eq!(&decoded, entries);
         }
         Node::Dir(DirNode::Index(children)) => {
             assert!(
@@ -326,7 +334,8 @@ fn damaged_keys_are_refused_or_are_other_keys() {
     let bytes = keys().encode();
     cases("damaged_keys", 4000, 200_000, |random| {
         let mutated = mutate(random, &bytes);
-        // There is no checksum inside: the seal around keys is what finds damage. One form per value.
+        // Encoded keys have no checksum, because the encryption around them detects corruption. The encoding is
+        // canonical.
         if let Ok(keys) = VaultKeys::decode(&mutated) {
             assert_eq!(*keys.encode(), mutated);
         }

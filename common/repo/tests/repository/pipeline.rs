@@ -1,4 +1,4 @@
-//! Any bytes in, the same bytes out: chunk, seal, pack, verify, parse, open.
+//! Round trips of random content through the whole pipeline: chunk, seal, pack, verify, parse, open.
 
 use crate::{
     random::{Random, cases},
@@ -16,7 +16,7 @@ struct Pack {
     bytes: Vec<u8>,
 }
 
-/// Cuts content as one of the strategies does.
+/// Splits `content` into fixed-size or content-defined chunks, chosen at random, and returns their lengths.
 fn cut(random: &mut Random, chunker: &Chunker, content: &[u8]) -> Vec<usize> {
     if random.one_in(3) {
         return content.chunks(limits::SEGMENT_LEN).map(<[u8]>::len).collect();
@@ -30,7 +30,7 @@ fn cut(random: &mut Random, chunker: &Chunker, content: &[u8]) -> Vec<usize> {
     lens
 }
 
-/// Reads a pack as a remote reader does: trailer, directory, then single blobs.
+/// Reads a pack's directory as a remote reader does: first the trailer, then the directory that it locates.
 fn directory(pack: &Pack) -> PackDirectory {
     let total = pack.bytes.len();
     let trailer = Trailer::decode(&pack.bytes[total - TRAILER_LEN..], total as u64).unwrap();
@@ -58,7 +58,7 @@ fn round_trip(random: &mut Random) {
     assert_eq!(lens.iter().sum::<usize>(), content.len());
 
     let mut packs = Vec::new();
-    let mut open = PackWriter::new(VAULT, Vec::new());
+    let mut writer = PackWriter::new(VAULT, Vec::new());
     let mut ids = Vec::new();
     let mut rest = &content[..];
     for len in lens {
@@ -66,17 +66,17 @@ fn round_trip(random: &mut Random) {
         rest = tail;
         let id = keys.data_id(chunk);
         ids.push(id);
-        open.push(&sealer.seal_data(id, chunk).unwrap());
-        if open.is_full() || random.one_in(5) {
-            let (id, bytes) = std::mem::replace(&mut open, PackWriter::new(VAULT, Vec::new())).finish();
+        writer.push(&sealer.seal_data(id, chunk).unwrap());
+        if writer.is_full() || random.one_in(5) {
+            let (id, bytes) = std::mem::replace(&mut writer, PackWriter::new(VAULT, Vec::new())).finish();
             packs.push(Pack { id, bytes });
         }
     }
-    let (id, bytes) = open.finish();
+    let (id, bytes) = writer.finish();
     packs.push(Pack { id, bytes });
     assert_eq!(read_back(&packs, &ids), content);
 
-    // Rewritten without keys, the same content still comes out.
+    // Repacking needs no keys and preserves the content.
     let mut merged = PackWriter::new(VAULT, Vec::new());
     for pack in &packs {
         for entry in directory(pack).entries {
@@ -88,7 +88,7 @@ fn round_trip(random: &mut Random) {
 }
 
 fn read_back(packs: &[Pack], ids: &[ChunkId]) -> Vec<u8> {
-    let mut places = HashMap::new();
+    let mut blobs = HashMap::new();
     for pack in packs {
         let listed = directory(pack);
         assert_eq!(
@@ -98,13 +98,13 @@ fn read_back(packs: &[Pack], ids: &[ChunkId]) -> Vec<u8> {
         assert_eq!(PackDirectory::salvage(&pack.bytes), listed);
         assert_eq!(pack_vault(&pack.bytes).unwrap(), VAULT);
         for entry in listed.entries {
-            places.insert(entry.id, blob(pack, &entry));
+            blobs.insert(entry.id, blob(pack, &entry));
         }
     }
     let mut opener = Opener::new(keys()).unwrap();
     let (mut content, mut chunk) = (Vec::new(), Vec::new());
     for id in ids {
-        let header = opener.open(*id, places[id], &mut chunk).unwrap();
+        let header = opener.open(*id, blobs[id], &mut chunk).unwrap();
         assert_eq!(header.kind, Kind::Data);
         content.extend_from_slice(&chunk);
     }

@@ -1,8 +1,8 @@
-//! Reproducible randomness for tests that run many cases: every failure names the seed of its case.
+//! Reproducible randomness for tests that run many cases. Every failure prints the seed of its case.
 
 use std::time::UNIX_EPOCH;
 
-/// SplitMix64: small, and the same everywhere. Not for secrets.
+/// SplitMix64: small, and identical on every platform. Not for secrets.
 pub struct Random(u64);
 
 impl Random {
@@ -18,7 +18,7 @@ impl Random {
         value ^ (value >> 31)
     }
 
-    /// 0 to `end` - 1; 0 when `end` is 0.
+    /// A number in `0..end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: usize) -> usize {
         (self.next() % (end as u64).max(1)) as usize
     }
@@ -36,7 +36,7 @@ impl Random {
         out
     }
 
-    /// Bytes as files have them: noise, zeros, text that repeats, or a mixture.
+    /// Bytes that resemble file content: a mixture of noise, zeros, repetitions and text.
     pub fn content(&mut self, len: usize) -> Vec<u8> {
         let mut out = Vec::with_capacity(len);
         while out.len() < len {
@@ -59,7 +59,7 @@ impl Random {
     }
 }
 
-/// Says how to repeat a case that fails.
+/// Holds a test's name and seed. If it is dropped during a panic, it prints how to repeat the case.
 struct Announce(&'static str, u64);
 
 impl Drop for Announce {
@@ -73,7 +73,7 @@ impl Drop for Announce {
     }
 }
 
-/// Runs `short` cases, or `long` ones when HOLDFAST_LONG is set, each with a seed of its own.
+/// Runs `short` cases, or `long` cases if `HOLDFAST_LONG` is set. Each case has its own seed.
 pub fn cases(name: &'static str, short: u64, long: u64, mut case: impl FnMut(&mut Random)) {
     let now = holdfast_core::now().duration_since(UNIX_EPOCH).unwrap();
     let first = std::env::var("HOLDFAST_SEED").map_or(now.as_micros() as u64, |seed| seed.parse().unwrap());
@@ -84,8 +84,8 @@ pub fn cases(name: &'static str, short: u64, long: u64, mut case: impl FnMut(&mu
     };
     println!("{name}: {count} cases from HOLDFAST_SEED={first}");
     for seed in (0..count).map(|i| first.wrapping_add(i)) {
-        let announce = Announce(name, seed);
+        let reporter = Announce(name, seed);
         case(&mut Random::new(seed));
-        drop(announce);
+        drop(reporter);
     }
 }

@@ -15,7 +15,7 @@ pub fn keys() -> Arc<VaultKeys> {
     Arc::new(VaultKeys::from_secrets(VAULT, ID_KEY, EPOCH_KEY))
 }
 
-/// A key that signs the same everywhere: PKCS #8 of an Ed25519 seed, by hand.
+/// A deterministic signing key, built from the PKCS #8 encoding of an Ed25519 seed.
 pub fn signer(seed: u8) -> SigningKey {
     let mut pkcs8 = hex_bytes("302e020100300506032b657004220420");
     pkcs8.extend_from_slice(&[seed; 32]);

@@ -1,4 +1,5 @@
-//! Random file trees through the builders, sealed, opened and decoded again; and the walk without keys.
+//! Builds random file trees, then seals, opens and decodes them. Also checks that their links can be followed without
+//! keys.
 
 use crate::{
     random::{Random, cases},
@@ -14,7 +15,7 @@ use std::{
     sync::Arc,
 };
 
-/// What a walk of the tree sees: path, entry, and all chunks of a file.
+/// The entries of a tree in walk order: path, entry, and the chunks of a regular file.
 type Seen = Vec<(Vec<u8>, Entry, Vec<ChunkRef>)>;
 
 struct World {
@@ -22,7 +23,7 @@ struct World {
     sealer: Sealer,
     blobs: HashMap<ChunkId, Vec<u8>>,
     expected: Seen,
-    /// Entries and chunks that may still be made, so that a tree of trees stays small.
+    /// The number of entries and chunks that may still be generated. It keeps nested trees small.
     budget: usize,
 }
 
@@ -54,7 +55,7 @@ impl World {
         for _ in 0..count {
             let mut id = [0; 32];
             id.copy_from_slice(&random.bytes(32));
-            // Files of equal blocks name one chunk many times.
+            // A file with identical blocks refers to one chunk many times.
             let id = if random.one_in(4) { [7; 32] } else { id };
             let len = 1 + random.below(limits::CHUNK_MAX) as u32;
             chunks.push(ChunkRef { id: ChunkId(id), len });
@@ -151,18 +152,18 @@ fn any_attributes(random: &mut Random, kind: &EntryKind) -> Option<Box<Attribute
         let name = random.bytes(name).into_iter().map(|byte| byte.max(1)).collect();
         xattrs.push((name, random.content(len)));
     }
-    let mut found = Attributes {
+    let mut attributes = Attributes {
         xattrs: xattrs.into_iter().collect(),
         ..Attributes::default()
     };
     if random.one_in(3) && !matches!(kind, EntryKind::Dir { .. }) {
         let (device, names) = (random.next() >> random.below(64), 2 + random.next() / 2);
-        found.hard_link = Some(HardLink { device, names });
+        attributes.hard_link = Some(HardLink { device, names });
     }
     if random.one_in(3) {
-        found.flags = random.next() as u32;
+        attributes.flags = random.next() as u32;
     }
-    found.boxed()
+    attributes.boxed()
 }
 
 fn any_entry(random: &mut Random, name: Vec<u8>, kind: EntryKind) -> Entry {
@@ -204,7 +205,7 @@ impl Walk<'_> {
             Node::File(FileNode::Leaf(segments)) => {
                 out.extend(segments.iter().map(|segment| match segment {
                     Segment::Whole(chunk) => *chunk,
-                    other => panic!("{other:?} was not put in"),
+                    other => panic!("{other:?} was never added to the file"),
                 }));
                 segments.iter().map(Segment::len).sum()
             }
@@ -253,7 +254,7 @@ impl Walk<'_> {
     }
 }
 
-/// Everything that hangs below a node, by clear headers alone.
+/// The nodes and data chunks reachable from `top`, found through the unencrypted headers alone.
 fn closure(blobs: &HashMap<ChunkId, Vec<u8>>, top: ChunkId) -> (HashSet<ChunkId>, HashSet<ChunkId>) {
     let (mut nodes, mut data) = (HashSet::new(), HashSet::new());
     let mut queue = vec![top];
@@ -274,24 +275,27 @@ fn closure(blobs: &HashMap<ChunkId, Vec<u8>>, top: ChunkId) -> (HashSet<ChunkId>
 
 fn round_trip(random: &mut Random) {
     let keys = keys();
-    let mut world = World {
+    let mut generator = World {
         sealer: Sealer::new(keys.clone(), 1).unwrap(),
         keys: keys.clone(),
         blobs: HashMap::new(),
         expected: Vec::new(),
         budget: 10_000,
     };
-    let top = world.dir(random, b"", 4);
+    let top = generator.dir(random, b"", 4);
     let EntryKind::Dir { node, files, bytes } = top else {
         panic!("not a directory")
     };
     let mut walk = Walk {
         opener: Opener::new(keys).unwrap(),
-        blobs: &world.blobs,
+        blobs: &generator.blobs,
         seen: Vec::new(),
     };
     walk.dir(node, b"");
-    assert!(walk.seen == world.expected, "the tree that came back differs");
+    assert!(
+        walk.seen == generator.expected,
+        "the decoded tree differs from the original"
+    );
     let regular = |entry: &&(Vec<u8>, Entry, Vec<ChunkRef>)| matches!(entry.1.kind, EntryKind::File { .. });
     assert_eq!(walk.seen.iter().filter(regular).count() as u64, files);
     assert_eq!(
@@ -299,15 +303,15 @@ fn round_trip(random: &mut Random) {
         bytes
     );
 
-    // A controller without keys reaches exactly what a reader with keys used.
-    let (nodes, data) = closure(&world.blobs, node);
+    // A controller without keys reaches exactly the blobs that a reader with keys used.
+    let (nodes, data) = closure(&generator.blobs, node);
     let used: HashSet<_> = walk
         .seen
         .iter()
         .flat_map(|seen| seen.2.iter().map(|chunk| chunk.id))
         .collect();
     assert_eq!(data, used);
-    assert_eq!(nodes.len(), world.blobs.len());
+    assert_eq!(nodes.len(), generator.blobs.len());
 }
 
 #[test]
