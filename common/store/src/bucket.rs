@@ -1,4 +1,5 @@
-//! A store in a bucket of S3 or a container of Azure Blob Storage, laid out like a directory store. Every object fits one request.
+//! A store in an S3 bucket or an Azure Blob Storage container, with the same layout as a directory store. Every object
+//! fits in one request.
 
 mod access;
 mod answer;
@@ -43,18 +44,21 @@ pub struct BucketStore {
 }
 
 impl BucketStore {
-    /// Opens the store at `s3://BUCKET/PREFIX` or `azure://CONTAINER/PREFIX`. Endpoint and keys come from that file alone.
+    /// Opens the store at `s3://BUCKET/PREFIX` or `azure://CONTAINER/PREFIX`. The endpoint and keys come only from the
+    /// `credentials` file.
     ///
     /// # Errors
-    /// [`StoreError::Remote`] when the service does not answer or refuses, [`StoreError::Unmarked`] without a marker.
+    /// [`StoreError::Remote`] if the service is unreachable or refuses the request, [`StoreError::Unmarked`] if the
+    /// marker is missing.
     pub async fn open(location: &str, credentials: &Path) -> Result<Self, StoreError> {
         Self::over(Client::new(location, credentials).await?).await
     }
 
-    /// The same, but where there is nothing a store of that id is made, and its bucket too. `object_lock` demands a bucket that can lock.
+    /// Opens the store, first creating it with `id` if the location is empty. A missing bucket is created too.
+    /// `object_lock` requires a bucket with Object Lock.
     ///
     /// # Errors
-    /// As [`Self::open`]; [`StoreError::Conflict`] when other things lie there.
+    /// As [`Self::open`]; [`StoreError::Conflict`] if the location contains other objects.
     pub async fn open_or_create(
         location: &str,
         credentials: &Path,
@@ -67,7 +71,7 @@ impl BucketStore {
             if answer.lacks_bucket() {
                 client.create_bucket(object_lock).await?;
             }
-            // Consoles make an empty object for each folder.
+            // Web consoles create an empty object for each folder.
             let page = listing::page(&client, "", None).await?;
             if let Some(name) = page
                 .objects
@@ -107,7 +111,8 @@ impl BucketStore {
         Ok(store.patient())
     }
 
-    /// From now on it waits some minutes for a service that is away, for callers that would have to begin anew.
+    /// Makes requests wait several minutes for an unavailable service. Intended for callers that would otherwise have
+    /// to start over.
     #[must_use]
     pub fn patient(self) -> Self {
         self.client.is_patient.store(true, Ordering::Relaxed);
@@ -117,7 +122,7 @@ impl BucketStore {
     /// Writes the owner file, which is never locked.
     ///
     /// # Errors
-    /// [`StoreError::Remote`] when the service does not answer or refuses.
+    /// [`StoreError::Remote`] if the service is unreachable or refuses the request.
     pub async fn set_owner(&self, cluster: ClusterId) -> Result<(), StoreError> {
         self.write_owner(format!("{cluster}\n")).await
     }
@@ -144,7 +149,7 @@ impl BucketStore {
         }
     }
 
-    /// Returns `None` for a missing object, after checking that the store itself is still there.
+    /// Returns `None` for a missing object, after checking that the store itself is still online.
     async fn read(&self, request: Request) -> Result<Option<Answer>, StoreError> {
         self.interpret(self.client.send(request).await?).await
     }
@@ -152,7 +157,7 @@ impl BucketStore {
     async fn interpret(&self, answer: Answer) -> Result<Option<Answer>, StoreError> {
         match answer.status {
             404 => self.check_online().await.map(|()| None),
-            // A version under somebody else's encryption key.
+            // A version that is encrypted with another party's key counts as missing.
             _ if self.client.versions.is_some() && answer.is_refusal() && !answer.is_archived() => {
                 self.check_online().await.map(|()| None)
             }
@@ -161,8 +166,8 @@ impl BucketStore {
         }
     }
 
-    /// Like [`Self::read`], but distinguishes an unreadable object from an outage: it fails both before and after a successful read
-    /// of the marker.
+    /// Like [`Self::read`], but distinguishes an unreadable object from an outage. An object is unreadable if reading
+    /// it fails both before and after a successful read of the marker.
     async fn read_object(
         &self,
         name: &ObjectName,
@@ -214,11 +219,12 @@ async fn read_marker(client: &Client) -> Result<StoreId, StoreError> {
     )
 }
 
+/// Uploads an object unless one with this name exists.
 async fn put_new(client: &Client, name: &str, body: Bytes) -> Result<Finished, StoreError> {
-    // Some services ignore the condition below, and some refuse it.
-    let there = client.send(Request::object(Method::HEAD, name)).await?;
-    if there.status != 404 {
-        return client.accept(there).map(|_| Finished::AlreadyThere);
+    // Check first, because some services ignore `if-none-match` and others reject it.
+    let existing = client.send(Request::object(Method::HEAD, name)).await?;
+    if existing.status != 404 {
+        return client.accept(existing).map(|_| Finished::AlreadyThere);
     }
     let mut answer = lock::upload(
         client,
@@ -275,11 +281,11 @@ impl Store for BucketStore {
             }
         }
         match self.head(name).await?.ok_or_else(not_found)? {
-            has if end.is_none_or(|end| end > has) => Err(StoreError::Short {
+            object_len if end.is_none_or(|end| end > object_len) => Err(StoreError::Short {
                 name: name.clone(),
                 offset,
                 len: len as u64,
-                has,
+                has: object_len,
             }),
             _ if len == 0 => Ok(Bytes::new()),
             _ => Err(self
@@ -361,7 +367,7 @@ impl Store for BucketStore {
             .map(drop)
     }
 
-    /// No limit is known.
+    /// Reports unlimited space, because a bucket's capacity is unknown.
     async fn space(&self) -> Result<Space, StoreError> {
         self.check_online().await?;
         Ok(Space {
@@ -371,7 +377,7 @@ impl Store for BucketStore {
     }
 }
 
-/// Held in memory until its name is known.
+/// An upload that is buffered in memory until its name is known.
 struct BucketUpload {
     client: Arc<Client>,
     pieces: Vec<Bytes>,

@@ -1,4 +1,4 @@
-//! What every store must do; run on each implementation.
+//! The contract tests that every `Store` implementation must pass.
 
 #![allow(
     clippy::unwrap_used,
@@ -25,13 +25,13 @@ pub async fn run(store: &dyn Store) {
     assert_eq!(store.strays(10).await.unwrap(), Vec::<String>::new());
 }
 
-/// Checks that a store of less than 1 MiB says so, and works again with small objects.
+/// Checks that a store of less than 1 MiB reports that it is full, and still accepts small objects afterwards.
 pub async fn full(store: &dyn Store) {
     let name = ObjectName::pack(&PackId([1; 32]));
     let error = store
         .put(&name, Bytes::from(vec![7; 1 << 20]))
         .await
-        .expect_err("there is no room for it");
+        .expect_err("the object exceeds the store's capacity");
     assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
     assert_eq!(store.head(&name).await.unwrap(), None);
     store.put(&name, Bytes::from_static(b"small")).await.unwrap();
@@ -55,7 +55,7 @@ async fn absent(store: &dyn Store) {
     store
         .delete(&pack(1))
         .await
-        .expect("deleting what is not there is no error");
+        .expect("deleting a missing object succeeds");
     for area in Area::ALL {
         assert_eq!(store.list(area, None, 10).await.unwrap(), []);
     }
@@ -82,23 +82,23 @@ async fn written_once(store: &dyn Store) {
 
 async fn uploads(store: &dyn Store) {
     let mut upload = store.begin_upload().await.unwrap();
-    let mut all = Vec::new();
+    let mut expected = Vec::new();
     for n in 0..40_u8 {
         let piece = vec![n; 100_000 + usize::from(n)];
-        all.extend_from_slice(&piece);
+        expected.extend_from_slice(&piece);
         upload.write(Bytes::from(piece)).await.unwrap();
         assert_eq!(
             store.head(&pack(3)).await.unwrap(),
             None,
-            "nothing is seen before the end"
+            "an unfinished upload is invisible"
         );
     }
     assert_eq!(upload.finish(&pack(3)).await.unwrap(), Finished::Created);
-    assert_eq!(store.get(&pack(3), 8 << 20).await.unwrap(), all);
+    assert_eq!(store.get(&pack(3), 8 << 20).await.unwrap(), expected);
 
-    let mut given_up = store.begin_upload().await.unwrap();
-    given_up.write(Bytes::from_static(b"x")).await.unwrap();
-    given_up.abort().await;
+    let mut aborted = store.begin_upload().await.unwrap();
+    aborted.write(Bytes::from_static(b"x")).await.unwrap();
+    aborted.abort().await;
     for name in [pack(3), pack(4)] {
         let mut other = store.begin_upload().await.unwrap();
         other.write(Bytes::from_static(b"other")).await.unwrap();
@@ -106,7 +106,7 @@ async fn uploads(store: &dyn Store) {
         assert_eq!(
             store.get_range(&name, 0, 5).await.unwrap(),
             "other",
-            "there or not before"
+            "replace works whether or not the object existed"
         );
     }
     store.delete(&pack(4)).await.unwrap();
@@ -191,7 +191,7 @@ async fn deletion(store: &dyn Store) {
     assert_eq!(store.head(&name).await.unwrap(), None);
     assert!(
         store.get_range(&name, 0, 3).await.is_err(),
-        "a kept descriptor must not answer for it"
+        "a cached descriptor must not serve a deleted object"
     );
     assert_eq!(
         store.put(&name, Bytes::from_static(b"new")).await.unwrap(),

@@ -1,4 +1,5 @@
-//! A store in a directory: synced files, a marker that tells an empty store from an unmounted one.
+//! A store in a directory. Files are synced to disk, and a marker file distinguishes an empty store from an unmounted
+//! one.
 
 mod foreign;
 pub(crate) mod marker;
@@ -31,27 +32,28 @@ pub struct DirStore {
 }
 
 impl DirStore {
-    /// Makes a new store in an empty or missing directory, and opens it.
+    /// Creates a store in an empty or missing directory, and opens it.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when something lies there already.
+    /// [`StoreError::Conflict`] if the directory is not empty.
     pub fn create(path: &Path, id: StoreId) -> Result<Self, StoreError> {
         marker::create(path, id)?;
         Self::open(path)
     }
 
-    /// Whether [`Self::create`] would find nothing in its way: file systems and NAS put things into empty directories, too.
+    /// Whether [`Self::create`] would accept the directory. Entries that file systems and NAS devices create themselves
+    /// are ignored.
     ///
     /// # Errors
-    /// When one may not look.
+    /// If the directory cannot be read.
     pub fn is_unused(path: &Path) -> Result<bool, StoreError> {
         marker::is_unused(path)
     }
 
-    /// Opens a store to serve it, alone: other processes are kept out, and what earlier uploads left is removed.
+    /// Opens a store for writing. Locks out other processes and removes the leftovers of earlier uploads.
     ///
     /// # Errors
-    /// [`StoreError::Offline`] without a marker, [`StoreError::Conflict`] when another process serves it.
+    /// [`StoreError::Offline`] if the marker is missing, [`StoreError::Conflict`] if another process holds the lock.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let (id, lock) = marker::open(path)?;
         let paths = Paths::new(path, id, Some(lock), false);
@@ -61,10 +63,10 @@ impl DirStore {
         })
     }
 
-    /// Opens a store only to read it, as recovery does, beside whoever serves it.
+    /// Opens a store read-only, as an offline restore does. Another process may be serving it.
     ///
     /// # Errors
-    /// [`StoreError::Offline`] without a marker.
+    /// [`StoreError::Offline`] if the marker is missing.
     pub fn open_read_only(path: &Path) -> Result<Self, StoreError> {
         let id = marker::read(path)?;
         Ok(Self {
@@ -72,7 +74,7 @@ impl DirStore {
         })
     }
 
-    /// Opens a store whose steps fail as a test plans.
+    /// Opens a store whose operations fail as specified by `faults`.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -87,7 +89,7 @@ impl DirStore {
         })
     }
 
-    /// Where it is.
+    /// The store's root directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.paths.root
@@ -96,7 +98,7 @@ impl DirStore {
     /// Writes the owner file.
     ///
     /// # Errors
-    /// When the store takes no data.
+    /// If the store cannot be written.
     pub async fn set_owner(&self, cluster: ClusterId) -> Result<(), StoreError> {
         self.write_owner(format!("{cluster}\n")).await
     }
@@ -112,13 +114,13 @@ impl DirStore {
 
     async fn blocking<T: Send + 'static>(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         work: impl FnOnce(&Paths) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let paths = Arc::clone(&self.paths);
         tokio::task::spawn_blocking(move || work(&paths))
             .await
-            .map_err(|_| StoreError::Worker(doing))?
+            .map_err(|_| StoreError::Worker(operation))?
     }
 }
 
@@ -162,7 +164,7 @@ impl Store for DirStore {
         let name = name.clone();
         self.blocking("reading an object", move |paths| {
             match paths.read_range(&name, offset, len) {
-                // A file server does not know the descriptor any more.
+                // The file server no longer recognises the cached descriptor.
                 Err(error) if error.is_stale() => {
                     paths.forget(&name);
                     paths.read_range(&name, offset, len)
@@ -176,7 +178,7 @@ impl Store for DirStore {
     async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes, StoreError> {
         let name = name.clone();
         self.blocking("reading an object", move |paths| {
-            // What is there now: somebody may have put a good copy in the place of a damaged file that is kept open.
+            // Reopen the file: a damaged file whose descriptor is cached may have been replaced with a good copy.
             paths.forget(&name);
             let file = paths.open_object(&name)?;
             let len = paths.len_of(&name, &file)?;
@@ -238,14 +240,14 @@ impl Store for DirStore {
             paths.check_online()?;
             let stat = rustix::fs::statvfs(&paths.root)
                 .map_err(|e| StoreError::io("checking free space", &paths.root, e.into()))?;
-            let flaw = if stat.f_flag.contains(StatVfsMountFlags::RDONLY) {
+            let problem = if stat.f_flag.contains(StatVfsMountFlags::RDONLY) {
                 Some("its file system is mounted read-only, possibly because of disk errors")
             } else if stat.f_files > 0 && stat.f_favail == 0 {
                 Some("its file system has no free inodes")
             } else {
                 None
             };
-            if let Some(reason) = flaw {
+            if let Some(reason) = problem {
                 return Err(StoreError::NotWritable {
                     path: paths.root.clone(),
                     reason: reason.into(),
@@ -263,13 +265,13 @@ impl Store for DirStore {
 impl Paths {
     fn read_range(&self, name: &ObjectName, offset: u64, len: usize) -> Result<Bytes, StoreError> {
         let file = self.open_object(name)?;
-        let has = self.len_of(name, &file)?;
-        if offset.checked_add(len as u64).is_none_or(|end| end > has) {
+        let object_len = self.len_of(name, &file)?;
+        if offset.checked_add(len as u64).is_none_or(|end| end > object_len) {
             return Err(StoreError::Short {
                 name: name.clone(),
                 offset,
                 len: len as u64,
-                has,
+                has: object_len,
             });
         }
         self.read(name, &file, offset, len)
@@ -283,7 +285,7 @@ impl Paths {
     }
 
     fn read(&self, name: &ObjectName, file: &File, offset: u64, len: usize) -> Result<Bytes, StoreError> {
-        // Not zeroed first: that would take as long as the reading.
+        // The buffer is not zeroed, which would take as long as the read itself.
         let mut body = Vec::with_capacity(len);
         self.step_read()
             .and_then(|()| fill(file, offset, len, &mut body))
@@ -292,12 +294,12 @@ impl Paths {
     }
 }
 
-/// Reads so many bytes from a place into an empty buffer.
+/// Reads exactly `len` bytes at `offset` into the empty buffer `body`.
 fn fill(file: &File, offset: u64, len: usize, body: &mut Vec<u8>) -> io::Result<()> {
     body.reserve_exact(len);
     while body.len() < len {
-        let at = offset + body.len() as u64;
-        match rustix::io::pread(file, rustix::buffer::spare_capacity(body), at) {
+        let position = offset + body.len() as u64;
+        match rustix::io::pread(file, rustix::buffer::spare_capacity(body), position) {
             Err(rustix::io::Errno::INTR) => {}
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             outcome => {
@@ -305,7 +307,7 @@ fn fill(file: &File, offset: u64, len: usize, body: &mut Vec<u8>) -> io::Result<
             }
         }
     }
-    // The buffer may have had more room than was asked for.
+    // The buffer's capacity may exceed `len`.
     body.truncate(len);
     Ok(())
 }

@@ -1,35 +1,35 @@
-//! What can go wrong at a store, in terms that a caller can act on.
+//! Store errors, classified so that callers can act on them.
 
 use crate::ObjectName;
 use holdfast_core::{ErrorKind, HasKind};
 use std::{io, path::PathBuf};
 
-/// An error of a store.
+/// An error from a store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The object is not there although the store is.
+    /// The store is online, but the object does not exist.
     #[error("object {0} is not in the store")]
     NotFound(ObjectName),
-    /// The object ends before the range that was asked for.
+    /// The object ends before the end of the requested range.
     #[error("object {name} is truncated: cannot read {len} bytes at offset {offset} of {has} bytes")]
     Short {
         /// The object.
         name: ObjectName,
-        /// Where the range begins.
+        /// Offset of the range.
         offset: u64,
         /// Length of the range.
         len: u64,
         /// Length of the object.
         has: u64,
     },
-    /// The object is longer than the caller is ready to hold.
+    /// The object exceeds the caller's size limit.
     #[error("object {name} has {len} bytes, which exceeds the limit of {max}")]
     TooLarge {
         /// The object.
         name: ObjectName,
         /// Its length.
         len: u64,
-        /// What the caller allows.
+        /// The caller's limit.
         max: u64,
     },
     /// The service refuses this object, although the store is available. Nothing is known about its content.
@@ -39,95 +39,95 @@ pub enum StoreError {
         name: ObjectName,
         /// The service's response.
         reason: String,
-        /// The reason is that it is in an archive tier.
+        /// Whether the cause is that the object is in an archive tier.
         is_archived: bool,
     },
     /// The text does not name an object of the store's layout.
     #[error("{0:?} is not a valid object name")]
     BadName(String),
-    /// There is no room; space must be freed first.
+    /// The store is full.
     #[error(
         "no space left while {doing} in {path}: free up space, for example with `holdfastctl snapshot delete` and `holdfastctl gc`"
     )]
     NoSpace {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// The store's place.
+        /// The affected path.
         path: PathBuf,
     },
-    /// The place of the store is there or not, but its marker is not: most likely an unmounted disk.
+    /// The store's marker is missing, most likely because its disk is not mounted.
     #[error("the store at {path} is offline: {reason}; mount it or check the path (nothing was changed)")]
     Offline {
-        /// The store's place.
+        /// The store's directory.
         path: PathBuf,
-        /// What was seen.
+        /// The observed problem.
         reason: String,
     },
-    /// The service that holds the store does not answer, or refuses.
+    /// The storage service is unreachable or refuses requests.
     #[error("the store at {location} is not available: {reason}")]
     Remote {
         /// The store's URL.
         location: String,
-        /// What was seen.
+        /// The observed problem.
         reason: String,
     },
-    /// The bucket answers, and its marker is missing or damaged.
+    /// The bucket is reachable, but its marker is missing or damaged.
     #[error("{location} has no readable {}; check the bucket and prefix", crate::MARKER)]
     Unmarked {
         /// The store's URL.
         location: String,
     },
-    /// It can be read, and takes nothing.
+    /// The store can be read but not written.
     #[error("the store at {path} is not writable: {reason}")]
     NotWritable {
-        /// The store's place.
+        /// The store's directory.
         path: PathBuf,
-        /// What was seen.
+        /// The observed problem.
         reason: String,
     },
-    /// The place cannot become a store, or another process serves it.
+    /// The location cannot be used as a store, or another process is serving it.
     #[error("{path} cannot be used as a store: {reason}")]
     Conflict {
-        /// The place.
+        /// The store's location.
         path: PathBuf,
-        /// Why not.
+        /// Why it cannot be used.
         reason: String,
     },
-    /// The store was made by a version that this one does not know.
+    /// The store has an unsupported format version.
     #[error(
         "the store at {path} has format version {version}, but this program supports only version 1: upgrade Holdfast"
     )]
     Version {
-        /// The store's place.
+        /// The store's location.
         path: PathBuf,
-        /// What its marker says.
+        /// The version in its marker.
         version: u32,
     },
-    /// A sync of a directory failed before: what the disk holds is not known until it is read anew.
+    /// An earlier directory sync failed. The state on disk is unknown until the store is reopened.
     #[error(
         "the store at {path} is read-only because an earlier sync failed: check the disk, then restart the controller"
     )]
     Poisoned {
-        /// The store's place.
+        /// The store's directory.
         path: PathBuf,
     },
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{doing} failed at {path}: {source}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// Where.
+        /// The affected path.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// A worker thread died: a defect of ours.
+    /// A worker thread died, which indicates a bug.
     #[error("a storage worker terminated unexpectedly while {0}")]
     Worker(&'static str),
 }
 
 impl StoreError {
-    /// Whether the operating system refused for lack of rights.
+    /// Whether the operating system denied permission.
     #[must_use]
     pub fn is_denied(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
@@ -157,7 +157,7 @@ impl StoreError {
         self.kind() == ErrorKind::Unavailable && !self.is_unreadable()
     }
 
-    /// Whether a file server has forgotten an open file.
+    /// Whether a network file handle has become stale.
     pub(crate) fn is_stale(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::StaleNetworkFileHandle)
     }

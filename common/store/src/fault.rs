@@ -1,4 +1,5 @@
-//! Faults for tests: any chosen write, sync, rename or deletion fails, is cut short, or happens unanswered.
+//! Fault injection for tests. Any write, sync, rename or deletion can fail, complete partly, or succeed but report an
+//! error.
 
 use crate::{Area, Finished, Listed, ObjectName, Space, Store, StoreError, Upload};
 use async_trait::async_trait;
@@ -7,16 +8,16 @@ use holdfast_core::StoreId;
 use parking_lot::Mutex;
 use std::{collections::HashMap, io, sync::Arc};
 
-/// A step at which a fault can strike.
+/// A step at which a fault can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Step {
-    /// A temporary file is made.
+    /// A temporary file is created.
     Begin,
     /// Bytes are written.
     Write,
     /// The file's data is synced.
     Sync,
-    /// The file gets its name.
+    /// The file is renamed to its object name.
     Rename,
     /// The directory is synced.
     SyncDir,
@@ -26,16 +27,16 @@ pub enum Step {
     Read,
 }
 
-/// What happens at a step.
+/// The effect of an injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It fails with an I/O error and does nothing.
+    /// The step fails with an I/O error and has no effect.
     Fails,
-    /// It fails for want of space and does nothing.
+    /// The step fails for lack of space and has no effect.
     NoSpace,
-    /// A write: half of it happens, then it fails. Elsewhere like [`Fault::Fails`].
+    /// A write stores half of its bytes and then fails. Other steps behave as with [`Fault::Fails`].
     Cut,
-    /// It happens, and yet an error is returned, as when the machine dies before the answer.
+    /// The step takes effect but returns an error, as if the machine had crashed before responding.
     Unanswered,
 }
 
@@ -56,12 +57,12 @@ struct Plan {
     struck: u64,
 }
 
-/// A plan of faults, shared by a store and the test that watches it.
+/// A schedule of faults, shared between a store and its test.
 #[derive(Clone, Default)]
 pub struct Faults(Arc<Mutex<Plan>>);
 
 impl Faults {
-    /// No faults yet; counts steps all the same.
+    /// Creates an empty schedule. Steps are still counted.
     #[must_use]
     pub fn none() -> Self {
         Self::default()
@@ -69,44 +70,48 @@ impl Faults {
 
     /// Adds a fault at the `nth` step of its kind from now on (1 is the next one).
     pub fn at(&self, step: Step, nth: u64, fault: Fault) {
-        let mut plan = self.0.lock();
-        let seen = plan.seen.get(&step).copied().unwrap_or(0);
-        plan.chosen.push((step, seen + nth, fault));
+        let mut schedule = self.0.lock();
+        let seen = schedule.seen.get(&step).copied().unwrap_or(0);
+        schedule.chosen.push((step, seen + nth, fault));
     }
 
-    /// Strikes about one of `one_in` steps, drawn from `seed`.
+    /// Injects a fault at about one in `one_in` steps, chosen pseudo-randomly from `seed`.
     pub fn at_random(&self, seed: u64, one_in: u64) {
         self.0.lock().seeded = Some((seed, one_in.max(1)));
     }
 
-    /// No more faults from now on.
+    /// Cancels all scheduled and random faults.
     pub fn clear(&self) {
-        let mut plan = self.0.lock();
-        plan.chosen.clear();
-        plan.seeded = None;
+        let mut schedule = self.0.lock();
+        schedule.chosen.clear();
+        schedule.seeded = None;
     }
 
-    /// How many steps of this kind were taken.
+    /// Returns how many steps of this kind have run.
     #[must_use]
     pub fn count(&self, step: Step) -> u64 {
         self.0.lock().seen.get(&step).copied().unwrap_or(0)
     }
 
-    /// How many faults struck.
+    /// Returns how many faults have been injected.
     #[must_use]
     pub fn struck(&self) -> u64 {
         self.0.lock().struck
     }
 
-    /// Takes a step and says which fault strikes it.
+    /// Counts a step and returns the fault to inject, if any.
     pub(crate) fn take(&self, step: Step) -> Option<Fault> {
-        let mut plan = self.0.lock();
-        let seen = plan.seen.entry(step).or_insert(0);
+        let mut schedule = self.0.lock();
+        let seen = schedule.seen.entry(step).or_insert(0);
         *seen += 1;
         let n = *seen;
-        let chosen = plan.chosen.iter().find(|c| c.0 == step && c.1 == n).map(|c| c.2);
+        let chosen = schedule
+            .chosen
+            .iter()
+            .find(|c| c.0 == step && c.1 == n)
+            .map(|c| c.2);
         let fault = chosen.or_else(|| {
-            let (state, one_in) = plan.seeded.as_mut()?;
+            let (state, one_in) = schedule.seeded.as_mut()?;
             *state = state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
@@ -114,11 +119,11 @@ impl Faults {
             let kinds = [Fault::Fails, Fault::NoSpace, Fault::Cut, Fault::Unanswered];
             (draw % *one_in == 0).then(|| kinds[usize::try_from(draw / *one_in % 4).unwrap_or(0)])
         });
-        plan.struck += u64::from(fault.is_some());
+        schedule.struck += u64::from(fault.is_some());
         fault
     }
 
-    /// Runs an action with the fault that strikes this step.
+    /// Runs `action` as a step, applying the fault that is scheduled for it.
     pub(crate) fn run<T>(&self, step: Step, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         match self.take(step) {
             None => action(),
@@ -128,20 +133,20 @@ impl Faults {
     }
 }
 
-/// A store whose steps fail as planned; the store below sees whole, well-formed calls only.
+/// A store wrapper that injects faults. The inner store receives only complete, well-formed calls.
 pub struct FaultStore<S> {
     inner: S,
     faults: Faults,
 }
 
 impl<S: Store> FaultStore<S> {
-    /// Lays the plan over a store.
+    /// Wraps a store with a schedule of faults.
     #[must_use]
     pub fn new(inner: S, faults: Faults) -> Self {
         Self { inner, faults }
     }
 
-    /// The store below.
+    /// The wrapped store.
     #[must_use]
     pub fn inner(&self) -> &S {
         &self.inner
@@ -241,9 +246,10 @@ impl Upload for FaultUpload {
     async fn finish(self: Box<Self>, name: &ObjectName) -> Result<Finished, StoreError> {
         for step in [Step::Sync, Step::Rename, Step::SyncDir] {
             if let Some(fault) = self.faults.take(step) {
-                // A name that is there although its directory was not synced is the worst case: keep it.
-                let named = step == Step::SyncDir || (step == Step::Rename && fault == Fault::Unanswered);
-                if named {
+                // The worst case is an object that exists although its directory was not synced, so keep it.
+                let is_renamed =
+                    step == Step::SyncDir || (step == Step::Rename && fault == Fault::Unanswered);
+                if is_renamed {
                     self.inner.finish(name).await?;
                 } else {
                     self.inner.abort().await;

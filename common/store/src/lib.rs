@@ -1,4 +1,4 @@
-//! Where packs and root objects lie: one trait, its implementations, one contract suite for all of them.
+//! Storage for packs and root objects: the `Store` trait, its implementations, and the contract tests that they share.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

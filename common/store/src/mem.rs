@@ -1,4 +1,4 @@
-//! A store in memory, for tests and for trying things out.
+//! An in-memory store for tests and experiments.
 
 use crate::{Area, Finished, Listed, ObjectName, Space, Store, StoreError, Upload};
 use async_trait::async_trait;
@@ -7,18 +7,18 @@ use holdfast_core::StoreId;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-/// Objects in a map, with an optional bound on all their bytes together.
+/// A store that keeps its objects in a map, with a limit on their total size.
 #[derive(Clone)]
 pub struct MemStore {
     id: StoreId,
     capacity: u64,
     objects: Arc<Mutex<BTreeMap<ObjectName, Bytes>>>,
-    /// Reads before it goes away; none for no end.
+    /// Number of reads before a simulated outage, or `None` for no outage.
     reads_left: Arc<Mutex<Option<u64>>>,
 }
 
 impl MemStore {
-    /// An empty store that takes up to `capacity` bytes.
+    /// Creates an empty store that holds up to `capacity` bytes.
     #[must_use]
     pub fn new(id: StoreId, capacity: u64) -> Self {
         Self {
@@ -34,7 +34,7 @@ impl MemStore {
         self.objects.lock().insert(name.clone(), body);
     }
 
-    /// Lets it go away after so many reads, as a service would.
+    /// Simulates a service outage after this many reads.
     pub fn go_away_after(&self, reads: u64) {
         *self.reads_left.lock() = Some(reads);
     }

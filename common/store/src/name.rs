@@ -1,4 +1,5 @@
-//! Names of objects: only those of the layout can be made, so a name can never leave the store.
+//! Object names. Only names within the store's layout can be constructed, so a name never refers to a path outside the
+//! store.
 
 use holdfast_core::{PackId, SnapshotId, VaultId};
 use std::fmt;
@@ -6,9 +7,9 @@ use std::fmt;
 /// The kinds of object that a store holds; each has a top-level directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Area {
-    /// Sealed copies of the catalog.
+    /// Encrypted catalog backups.
     Catalog,
-    /// Recovery-sealed vault keys.
+    /// Vault keys, encrypted to the recovery key.
     Keys,
     /// Packs.
     Packs,
@@ -17,7 +18,7 @@ pub enum Area {
 }
 
 impl Area {
-    /// All areas in the order of their names.
+    /// All areas, sorted by directory name.
     pub const ALL: [Self; 4] = [Self::Catalog, Self::Keys, Self::Packs, Self::Roots];
 
     /// The directory's name.
@@ -31,17 +32,17 @@ impl Area {
         }
     }
 
-    /// Whether objects lie one directory deeper.
+    /// Whether the area's objects are stored in subdirectories.
     pub(crate) fn is_nested(self) -> bool {
         self != Self::Catalog
     }
 }
 
-/// The name of one object, `area/…`; ordered as text.
+/// The name of an object, `area/…`. Names sort as text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectName(String);
 
-/// What an object is, taken from its name.
+/// The kind and ID of an object, parsed from its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ObjectKind {
     /// A pack.
@@ -50,7 +51,7 @@ pub enum ObjectKind {
     Root(VaultId, SnapshotId),
     /// The n-th key object of a vault.
     Key(VaultId, u32),
-    /// A sealed copy of the catalog.
+    /// An encrypted catalog backup.
     Catalog([u8; 16]),
 }
 
@@ -74,19 +75,19 @@ impl ObjectName {
         Self(format!("keys/{vault}/{n}"))
     }
 
-    /// The name of a sealed catalog copy; the ULID's bytes say when it was made.
+    /// The name of a catalog backup. The ULID encodes its creation time.
     #[must_use]
     pub fn catalog(ulid: [u8; 16]) -> Self {
         Self(format!("catalog/{}", ulid::Ulid::from_bytes(ulid)))
     }
 
-    /// The text, relative to the store.
+    /// The name as a path relative to the store.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// What it names. Always `Some` for a name that was made by this type.
+    /// Parses the name. Always `Some` for a name that this type constructed.
     #[must_use]
     pub fn kind(&self) -> Option<ObjectKind> {
         let (area, rest) = self.0.split_once('/')?;
@@ -117,7 +118,7 @@ impl ObjectName {
             .unwrap_or(Area::Packs)
     }
 
-    /// The directory that holds it, relative to the store.
+    /// The object's directory, relative to the store.
     pub(crate) fn parent(&self) -> &str {
         self.0.rsplit_once('/').map_or("", |(parent, _)| parent)
     }
@@ -137,7 +138,7 @@ impl From<ObjectKind> for ObjectName {
 impl ObjectName {
     /// Returns `None` unless the text is the canonical name of an object.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        // Only the one canonical spelling passes: it is made again from the parsed parts and compared.
+        // Accept only the canonical spelling: rebuild the name from its parsed parts and compare.
         let made = Self(text.to_owned()).kind().map(Self::from);
         made.filter(|name| name.0 == text)
     }

@@ -1,25 +1,27 @@
-//! The owner file of a secondary store. It names the one cluster that may write and delete there, and its last writer.
+//! The owner file of a secondary store. It names the only cluster that may write to and delete from the store, and the
+//! controller instance that last wrote the file.
 
 use holdfast_core::ClusterId;
 use serde::{Deserialize, Serialize};
 
-/// Name of the file, beside the marker.
+/// Name of the owner file, which is next to the marker.
 pub(crate) const OWNER: &str = "holdfast-store.owner";
 
-/// What a store's owner file says.
+/// The content of a store's owner file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
-    /// There is no such file.
+    /// The file does not exist.
     Nobody,
-    /// It names only a cluster.
+    /// The file names only a cluster.
     Cluster(ClusterId),
-    /// It names a cluster, and the controller instance that wrote it.
+    /// The file names a cluster and the controller instance that wrote it.
     Stamped(ClusterId, OwnerStamp),
-    /// It names no cluster.
+    /// The file cannot be parsed.
     Damaged,
 }
 
-/// Identifies one write of an owner file. It tells a controller from its clones, which have the same cluster ID.
+/// Identifies one write of an owner file. It distinguishes a controller from its clones, which have the same cluster
+/// ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerStamp {
     /// Chosen at random for each write, so that it also differs between clones of a running process.
@@ -38,7 +40,7 @@ impl OwnerStamp {
 }
 
 impl Owner {
-    /// Longest file that is read, in bytes.
+    /// Maximum number of bytes read from the file.
     pub(crate) const FILE_MAX: usize = 256;
 
     pub(crate) fn parse(bytes: &[u8]) -> Self {
@@ -57,7 +59,7 @@ impl Owner {
         parsed().unwrap_or(Self::Damaged)
     }
 
-    /// Whether that cluster may write and delete.
+    /// Whether `cluster` may write to and delete from the store.
     #[must_use]
     pub fn admits(self, cluster: ClusterId) -> bool {
         match self {

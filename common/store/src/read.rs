@@ -1,102 +1,112 @@
-//! Reads many blobs with few reads: sorted by place, neighbours together.
+//! Reads many blobs with few requests, by sorting them by location and merging adjacent ranges.
 
 use crate::{ObjectName, Store, StoreError};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use holdfast_core::{HasKind, PackId};
 
-/// Reading so many unwanted bytes costs less than another read.
+/// Maximum gap between merged ranges. Reading this many unneeded bytes costs less than another request.
 const GAP_MAX: u64 = 64 * 1024;
-/// Longest single read.
+/// Maximum length of a single read.
 const RUN_MAX: u64 = 4 * 1024 * 1024;
-/// Reads under way for one caller.
+/// Maximum number of concurrent reads per caller.
 const READS_AT_ONCE: usize = 4;
 
-/// Where one blob lies.
+/// The location of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Location {
     /// The pack.
     pub pack: PackId,
-    /// Where the blob begins in it.
+    /// The blob's offset in the pack.
     pub offset: u32,
     /// Its length in bytes.
     pub len: u32,
 }
 
-/// Neighbouring blobs, read in one go.
+/// Neighbouring blobs that are read in one request.
 struct Run {
     pack: PackId,
     offset: u64,
     len: u64,
-    /// (place in the answer, offset in the run, length)
+    /// For each blob: its index in the result, its offset in this range, and its length.
     parts: Vec<(usize, usize, usize)>,
 }
 
-/// The bytes at each place, in the order asked; none where they cannot be read, which is logged.
+/// Returns the bytes at each location, in the order requested. A blob that cannot be read is logged and returned as
+/// `None`.
 ///
 /// # Errors
-/// When the store is away as a whole.
-pub async fn read_places(store: &dyn Store, places: &[Location]) -> Result<Vec<Option<Bytes>>, StoreError> {
-    let mut found: Vec<Option<Bytes>> = vec![None; places.len()];
-    let mut reads = stream::iter(runs(places))
-        .map(|run| async move {
-            let name = ObjectName::pack(&run.pack);
-            let len = usize::try_from(run.len).unwrap_or(usize::MAX);
-            (store.get_range(&name, run.offset, len).await, run)
+/// If the store is unavailable.
+pub async fn read_places(
+    store: &dyn Store,
+    locations: &[Location],
+) -> Result<Vec<Option<Bytes>>, StoreError> {
+    let mut blobs: Vec<Option<Bytes>> = vec![None; locations.len()];
+    let mut reads = stream::iter(runs(locations))
+        .map(|merged| async move {
+            let name = ObjectName::pack(&merged.pack);
+            let len = usize::try_from(merged.len).unwrap_or(usize::MAX);
+            (store.get_range(&name, merged.offset, len).await, merged)
         })
         .buffer_unordered(READS_AT_ONCE);
-    while let Some((bytes, run)) = reads.next().await {
+    while let Some((bytes, merged)) = reads.next().await {
         match bytes {
             Ok(bytes) => {
-                for (at, offset, len) in run.parts {
-                    found[at] = Some(bytes.slice(offset..offset + len));
+                for (index, offset, len) in merged.parts {
+                    blobs[index] = Some(bytes.slice(offset..offset + len));
                 }
             }
             Err(error) if error.kind() == holdfast_core::ErrorKind::Unavailable => return Err(error),
-            Err(error) if run.parts.len() == 1 => {
-                tracing::error!(pack = %run.pack, %error, "a blob cannot be read");
+            Err(error) if merged.parts.len() == 1 => {
+                tracing::error!(pack = %merged.pack, %error, "a blob cannot be read");
             }
-            // One bad sector or a short end must not hide its neighbours.
+            // One bad sector or a truncated pack must not make the neighbouring blobs unreadable.
             Err(error) => {
-                tracing::error!(pack = %run.pack, %error, "blobs cannot be read together; reading them one by one");
-                for (at, offset, len) in run.parts {
+                tracing::error!(pack = %merged.pack, %error, "blobs cannot be read together; reading them one by one");
+                for (index, offset, len) in merged.parts {
                     let read = store
-                        .get_range(&ObjectName::pack(&run.pack), run.offset + offset as u64, len)
+                        .get_range(
+                            &ObjectName::pack(&merged.pack),
+                            merged.offset + offset as u64,
+                            len,
+                        )
                         .await;
-                    found[at] = read.ok();
+                    blobs[index] = read.ok();
                 }
             }
         }
     }
-    Ok(found)
+    Ok(blobs)
 }
 
-fn runs(places: &[Location]) -> Vec<Run> {
-    let mut order: Vec<usize> = (0..places.len()).collect();
-    order.sort_unstable_by_key(|at| places[*at]);
-    let mut runs: Vec<Run> = Vec::new();
-    for at in order {
-        let place = places[at];
-        let (offset, len) = (u64::from(place.offset), u64::from(place.len));
+fn runs(locations: &[Location]) -> Vec<Run> {
+    let mut order: Vec<usize> = (0..locations.len()).collect();
+    order.sort_unstable_by_key(|index| locations[*index]);
+    let mut reads: Vec<Run> = Vec::new();
+    for index in order {
+        let location = locations[index];
+        let (offset, len) = (u64::from(location.offset), u64::from(location.len));
         let end = offset + len;
-        match runs.last_mut() {
-            Some(run)
-                if run.pack == place.pack
-                    && offset <= run.offset + run.len + GAP_MAX
-                    && end - run.offset <= RUN_MAX =>
+        match reads.last_mut() {
+            Some(merged)
+                if merged.pack == location.pack
+                    && offset <= merged.offset + merged.len + GAP_MAX
+                    && end - merged.offset <= RUN_MAX =>
             {
-                run.len = run.len.max(end - run.offset);
-                run.parts.push((at, (offset - run.offset) as usize, len as usize));
+                merged.len = merged.len.max(end - merged.offset);
+                merged
+                    .parts
+                    .push((index, (offset - merged.offset) as usize, len as usize));
             }
-            _ => runs.push(Run {
-                pack: place.pack,
+            _ => reads.push(Run {
+                pack: location.pack,
                 offset,
                 len,
-                parts: vec![(at, 0, len as usize)],
+                parts: vec![(index, 0, len as usize)],
             }),
         }
     }
-    runs
+    reads
 }
 
 #[cfg(test)]

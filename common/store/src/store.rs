@@ -12,40 +12,41 @@ pub struct Listed {
     pub name: ObjectName,
     /// Its length in bytes.
     pub len: u64,
-    /// It is in an archive tier, from which the provider must restore it before it can be read.
+    /// Whether it is in an archive tier, from which the provider must restore it before it can be read.
     pub is_archived: bool,
 }
 
-/// Room at a store, in bytes.
+/// The capacity of a store, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// All of it.
+    /// Total capacity.
     pub total: u64,
-    /// What this process can still fill.
+    /// Space that is still available to this process.
     pub free: u64,
 }
 
-/// How a write ended; either way the object is on disk under its name.
+/// The outcome of a write. In both cases the object is durable under its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Finished {
-    /// This write made it.
+    /// This write created the object.
     Created,
-    /// An object of that name was there before and was left as it is.
+    /// An object with this name already existed and was not changed.
     AlreadyThere,
 }
 
-/// A place that holds objects. Objects are written once and never changed.
+/// Storage for objects, which are written once and never changed.
 #[async_trait]
 pub trait Store: Send + Sync {
-    /// Who it is, wherever it is mounted.
+    /// The store's ID, which does not depend on where it is mounted.
     fn id(&self) -> StoreId;
 
-    /// Its directory, for who may be able to read it there: nobody else knows whether that is the same host.
+    /// The store's directory, if it has one, for clients that may be able to read it directly. Only the client knows
+    /// whether it is on the same host.
     fn directory(&self) -> Option<&std::path::Path> {
         None
     }
 
-    /// Who may write and delete here, as of now. Only further stores have an owner.
+    /// Returns the cluster that may currently write and delete. Only secondary stores have an owner.
     async fn owner(&self) -> Result<Owner, StoreError> {
         Ok(Owner::Nobody)
     }
@@ -55,32 +56,32 @@ pub trait Store: Send + Sync {
         Ok(())
     }
 
-    /// Writes an object whose bytes are known. Durable when it returns; an object that exists stays as it is.
+    /// Durably writes a complete object. An existing object is not changed.
     async fn put(&self, name: &ObjectName, body: Bytes) -> Result<Finished, StoreError> {
         let mut upload = self.begin_upload().await?;
         upload.write(body).await?;
         upload.finish(name).await
     }
 
-    /// Begins an object whose name is known only at its end.
+    /// Starts uploading an object whose name is known only at the end.
     async fn begin_upload(&self) -> Result<Box<dyn Upload>, StoreError>;
 
-    /// Exactly `len` bytes from `offset`. Errors: [`StoreError::NotFound`], [`StoreError::Short`].
+    /// Reads exactly `len` bytes at `offset`. Errors: [`StoreError::NotFound`], [`StoreError::Short`].
     async fn get_range(&self, name: &ObjectName, offset: u64, len: usize) -> Result<Bytes, StoreError>;
 
-    /// A whole object of at most `max` bytes. Errors: [`StoreError::NotFound`], [`StoreError::TooLarge`].
+    /// Reads a whole object of at most `max` bytes. Errors: [`StoreError::NotFound`], [`StoreError::TooLarge`].
     async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes, StoreError>;
 
-    /// Puts an object back from a copy in another store, if it is damaged. True when it can be read whole now; false also where
-    /// there are no other stores.
+    /// Repairs a damaged object from a copy in another store. Returns whether the object is now fully readable, and
+    /// `false` if there are no other stores.
     async fn heal(&self, _name: &ObjectName) -> bool {
         false
     }
 
-    /// The object's length, or `None` when it is not there.
+    /// Returns the object's length, or `None` if it does not exist.
     async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError>;
 
-    /// At most `limit` objects of one area in the order of their names, beginning behind `after`.
+    /// Lists at most `limit` objects of one area in name order, starting after `after`.
     async fn list(
         &self,
         area: Area,
@@ -88,29 +89,28 @@ pub trait Store: Send + Sync {
         limit: usize,
     ) -> Result<Vec<Listed>, StoreError>;
 
-    /// At most `limit` things in the store that are no object of its layout (temporary files left out).
+    /// Lists at most `limit` entries that are not objects of the store's layout, excluding temporary files.
     async fn strays(&self, limit: usize) -> Result<Vec<String>, StoreError>;
 
-    /// Removes an object durably. One that is not there is no error.
+    /// Durably deletes an object. Deleting a missing object succeeds.
     async fn delete(&self, name: &ObjectName) -> Result<(), StoreError>;
 
-    /// How much room there is.
+    /// Returns the total and free space.
     async fn space(&self) -> Result<Space, StoreError>;
 }
 
-/// An object under way. Dropped unfinished it leaves nothing behind.
+/// An upload in progress. Dropping it unfinished leaves nothing behind.
 #[async_trait]
 pub trait Upload: Send {
-    /// Adds bytes. After an error the upload is of no more use.
+    /// Appends bytes. After an error the upload is unusable.
     async fn write(&mut self, bytes: Bytes) -> Result<(), StoreError>;
 
-    /// Makes it durable under its name: data first, then the name, then the directory.
+    /// Makes the object durable under `name`: syncs the data, renames it, then syncs the directory.
     async fn finish(self: Box<Self>, name: &ObjectName) -> Result<Finished, StoreError>;
 
-    /// The same in place of an object of that name, whatever that holds: for one that is damaged. It is there, old or new, at
-    /// every moment.
+    /// Like `finish`, but atomically replaces any existing object with this name. Used to repair a damaged object.
     async fn replace(self: Box<Self>, name: &ObjectName) -> Result<(), StoreError>;
 
-    /// Gives it up and removes what was written.
+    /// Cancels the upload and removes the data written so far.
     async fn abort(self: Box<Self>);
 }

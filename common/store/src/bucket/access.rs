@@ -12,9 +12,10 @@ use reqwest::Url;
 use std::{fs::File, io::Read as _, path::Path};
 use zeroize::Zeroizing;
 
-/// Largest file that is read, in bytes.
+/// Maximum number of bytes read from a file.
 const FILE_MAX: u64 = 1 << 20;
 
+/// The address of a bucket and the settings for accessing it.
 pub(super) struct Access {
     /// The URL of the bucket itself.
     pub url: Url,
@@ -34,13 +35,14 @@ pub(super) enum Service {
 }
 
 impl Access {
-    /// Errors never quote the file.
+    /// Parses the location and reads the credentials file. Errors never quote the file's content.
     pub fn load(location: &str, credentials: &Path) -> Result<Self, String> {
         let (scheme, bucket, prefix) = split(location).ok_or(
             "expected s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX, using only letters, digits, `.`, `_` and `-`",
         )?;
         let text = Zeroizing::new(read(credentials)?);
-        Self::parse(scheme, &bucket, prefix, &text).map_err(|why| format!("{}: {why}", credentials.display()))
+        Self::parse(scheme, &bucket, prefix, &text)
+            .map_err(|reason| format!("{}: {reason}", credentials.display()))
     }
 
     fn parse(scheme: &str, bucket: &str, prefix: String, text: &str) -> Result<Self, String> {
@@ -135,7 +137,7 @@ fn azure_credentials(settings: &mut Settings, endpoint: &Url) -> Result<Credenti
     }
 }
 
-/// Unlike a signature, a token can be reused by anyone who intercepts it.
+/// Refuses plain HTTP except on loopback. Unlike a signature, a token can be reused by anyone who intercepts it.
 fn require_tls(setting: &str, url: &Url) -> Result<(), String> {
     if url.scheme() == "https" || http::is_loopback(url) {
         return Ok(());
@@ -143,7 +145,7 @@ fn require_tls(setting: &str, url: &Url) -> Result<(), String> {
     Err(format!("{setting}: tokens are sent only over https"))
 }
 
-/// With virtual-hosted addressing, the endpoint may already be the bucket's own host.
+/// Returns the bucket's URL. With virtual-hosted addressing, the endpoint may already be the bucket's own host.
 fn bucket_url(mut url: Url, bucket: &str, is_virtual_hosted: bool) -> Result<Url, String> {
     if !is_virtual_hosted {
         url.set_path(&format!("{}/{bucket}", url.path().trim_end_matches('/')));
@@ -159,7 +161,7 @@ fn bucket_url(mut url: Url, bucket: &str, is_virtual_hosted: bool) -> Result<Url
 /// The settings that have not been read yet.
 struct Settings {
     table: toml::Table,
-    /// Names that were requested, for the error about any others.
+    /// The names requested so far, which the error about an unknown setting lists.
     known: Vec<&'static str>,
 }
 
@@ -219,7 +221,7 @@ impl Settings {
             .transpose()
     }
 
-    /// The unknown name is not quoted, because it could be a misplaced secret.
+    /// Fails if any setting was not read. The error omits its name, which could be a misplaced secret.
     fn finish(self) -> Result<(), String> {
         if self.table.is_empty() {
             return Ok(());
@@ -290,7 +292,7 @@ mod tests {
         let plain = "endpoint = 'http://store.example'\n";
         let role = "metadata_endpoint = 'http://127.0.0.1:1'\n";
         let web = "auth = 'web_identity'\nrole_arn = 'r'\ntoken_file = 't'\n";
-        for (scheme, text, why) in [
+        for (scheme, text, reason) in [
             ("s3", format!("[default]\n{KEYS}"), "heading"),
             ("s3", format!("{KEYS}secret_access_key = 'hush'"), "line 4"),
             ("s3", format!("{KEYS}hush = 'x'"), "session_token"),
@@ -319,7 +321,10 @@ mod tests {
             ),
         ] {
             let error = parse(scheme, &text).err().unwrap();
-            assert!(error.contains(why) && !error.contains("hush"), "{why}: {error}");
+            assert!(
+                error.contains(reason) && !error.contains("hush"),
+                "{reason}: {error}"
+            );
         }
     }
 

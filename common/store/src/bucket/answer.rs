@@ -1,11 +1,11 @@
-//! The response of a service, and what its errors mean.
+//! A response from the storage service, and the classification of its errors.
 
 use super::{http::sanitize, xml::Document};
 use bytes::Bytes;
 use reqwest::header::HeaderMap;
 use std::time::Duration;
 
-/// Longest error code or region name, in characters.
+/// Maximum length of an error code or region name, in characters.
 const WORD_MAX: usize = 64;
 
 pub(super) struct Answer {
@@ -152,6 +152,7 @@ pub(super) fn http_date(text: &str) -> Option<jiff::Timestamp> {
     Some(jiff::fmt::rfc2822::parse(text).ok()?.timestamp())
 }
 
+/// Reduces an error code or region name to a bounded number of safe characters.
 fn word(text: &str) -> String {
     let plain = text
         .chars()

@@ -10,7 +10,7 @@ pub(super) const TIER_HEADER: &str = "x-ms-access-tier";
 const VERSION: &str = "2021-08-06";
 /// The first API version with the Cold tier.
 const TIER_VERSION: &str = "2021-12-02";
-/// Headers whose values are signed in this order, also where they are absent.
+/// Headers whose values are signed in this order, even if they are absent.
 const SIGNED: [&str; 11] = [
     "content-encoding",
     "content-language",
@@ -45,7 +45,7 @@ pub(super) fn sign(credential: &Credential, request: &mut Request, url: &Url, no
 }
 
 fn shared_key(account: &str, key: &[u8], request: &Request, url: &Url) -> String {
-    // A length of 0 is signed as none.
+    // A content length of 0 is signed as an empty string.
     let values = SIGNED.map(|name| {
         request
             .headers

@@ -1,5 +1,7 @@
-//! Signed requests to one bucket, with size limits, timeouts and retries. Every request is safe to repeat: a name always stands for
-//! the same content, and a deleted object is never needed again.
+//! Sends signed requests to one bucket, with size limits, timeouts and retries.
+//!
+//! Every request is safe to repeat, because a name always has the same content and a deleted object is never needed
+//! again.
 
 use super::{
     access::{Access, Service},
@@ -40,7 +42,7 @@ pub(super) struct Client {
     pub versions: Option<Versions>,
     /// Milliseconds for which each upload is locked.
     pub lock_period: Option<u64>,
-    /// A lock was set and read back with these credentials.
+    /// Whether a lock has been set and read back with these credentials.
     pub can_lock: AtomicBool,
     /// Whether outages are waited out.
     pub is_patient: AtomicBool,
@@ -61,7 +63,7 @@ impl Client {
         Self::load(location, credentials, true).await
     }
 
-    /// `checks_mode` refuses a credentials file that all users have access to.
+    /// Creates a client. If `checks_mode` is set, a credentials file that all users can access is refused.
     pub async fn load(location: &str, credentials: &Path, checks_mode: bool) -> Result<Self, StoreError> {
         let (location, credentials) = (location.to_owned(), credentials.to_owned());
         let task = tokio::task::spawn_blocking(move || {
@@ -207,9 +209,10 @@ impl Client {
         timeouts: &mut u32,
     ) -> Result<Answer, Box<dyn Error + Send + Sync>> {
         let (max, skew) = (request.max, self.skew.load(Ordering::Relaxed));
-        let own_time = || Timestamp::try_from(holdfast_core::now()).map(Timestamp::as_second);
-        let now = Timestamp::from_second(own_time()? + skew)?;
-        // Counted from the signed time: if that is wrong, the service rejects the lock too.
+        let local_time = || Timestamp::try_from(holdfast_core::now()).map(Timestamp::as_second);
+        let now = Timestamp::from_second(local_time()? + skew)?;
+        // The lock period starts at the signed time. If that time is wrong, the service rejects the request together
+        // with its lock.
         if let Some(period) = request.lock_period {
             let until = now.checked_add(Duration::from_millis(period))?;
             request = request
@@ -219,7 +222,7 @@ impl Client {
         let (access, secrets) = (Arc::clone(&self.access), credential.secrets());
         let is_upload = !request.body.is_empty();
         let prepare = move || (sign(&access, &credential, &mut request, now), request);
-        // Signing hashes the body.
+        // Signing hashes the body, so uploads are signed on a blocking thread.
         let (url, request) = if is_upload {
             tokio::task::spawn_blocking(prepare).await?
         } else {
@@ -242,9 +245,9 @@ impl Client {
             .get("date")
             .and_then(|date| http_date(date.to_str().ok()?))
         {
-            let found = date.as_second() - own_time()?;
-            if found.abs_diff(skew) > SKEW_MAX {
-                self.skew.store(found, Ordering::Relaxed);
+            let observed_skew = date.as_second() - local_time()?;
+            if observed_skew.abs_diff(skew) > SKEW_MAX {
+                self.skew.store(observed_skew, Ordering::Relaxed);
                 if status.as_u16() == 403 {
                     return Err("its clock differs from this host's".into());
                 }

@@ -14,7 +14,7 @@ use std::{error::Error, sync::Arc};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-/// Largest response of an identity service, in bytes.
+/// Maximum size of a response from an identity service, in bytes.
 const RESPONSE_MAX: usize = 256 * 1024;
 /// The builders require a bucket and an account, although only their credential providers are used.
 const UNUSED_NAME: &str = "unused";
@@ -124,7 +124,7 @@ impl Credentials {
         Ok(Self::Aws(Arc::clone(store.credentials())))
     }
 
-    /// Temporary credentials are cached until shortly before they expire.
+    /// Returns the current credential. Temporary credentials are cached until shortly before they expire.
     pub async fn get(&self) -> Result<Arc<Credential>, String> {
         let fetch = async {
             Ok::<_, object_store::Error>(match self {
@@ -156,7 +156,7 @@ impl Credentials {
     }
 }
 
-/// The bucket request that needs the credentials is retried instead.
+/// Disables retries in the providers. The bucket request that needs the credentials is retried instead.
 fn no_retries() -> RetryConfig {
     RetryConfig {
         max_retries: 0,

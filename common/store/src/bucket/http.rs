@@ -1,4 +1,4 @@
-//! HTTP clients, bounded response bodies, and safe text from remote services.
+//! HTTP client setup, size-limited reading of responses, and sanitising of text from remote services.
 
 use bytes::Bytes;
 use holdfast_core::{escape, limits};
@@ -7,11 +7,11 @@ use reqwest::{Certificate, ClientBuilder, Response, Url, redirect};
 use std::{error::Error, net::IpAddr, time::Duration};
 use tokio::time::timeout;
 
-/// Longest time without progress.
+/// Maximum time without progress.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest text that is quoted from a service, in characters.
+/// Maximum length of text quoted from a service, in characters.
 const MESSAGE_MAX: usize = 400;
-/// Shorter secrets exist only in tests, and would match ordinary words.
+/// Minimum length of a secret that is redacted. Shorter ones exist only in tests and would match ordinary words.
 const SECRET_MIN: usize = 4;
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
@@ -35,7 +35,8 @@ pub(super) fn client(endpoint: &Url, ca: Option<&str>) -> Result<reqwest::Client
     .map_err(|error| root_cause(&error))
 }
 
-/// Metadata services use plain HTTP. Through a proxy, they would return the proxy's identity or reveal this host's.
+/// A client for instance metadata services, which use plain HTTP. It bypasses proxies, through which they would return
+/// the proxy's identity or reveal this host's.
 pub(super) fn metadata_client() -> Result<reqwest::Client, String> {
     let client = builder().no_proxy().tls_certs_only([]).build();
     client.map_err(|error| root_cause(&error))

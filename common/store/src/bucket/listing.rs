@@ -1,4 +1,4 @@
-//! Bucket listings. Services list in any order, so a listing is always read to its end and then sorted.
+//! Bucket listings. Services may list objects in any order, so a listing is always read to its end and then sorted.
 
 use super::{
     access::Service,
@@ -16,9 +16,9 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Largest page, in bytes.
+/// Maximum size of a page, in bytes.
 pub(super) const PAGE_MAX: usize = 8 << 20;
-/// Most pages in one listing.
+/// Maximum number of pages in one listing.
 pub(super) const PAGES_MAX: usize = 100_000;
 
 pub(super) struct Entry {

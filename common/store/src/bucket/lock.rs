@@ -1,4 +1,4 @@
-//! S3 Object Lock, in compliance mode. A lock counts once it was read back.
+//! S3 Object Lock in compliance mode. A lock is trusted only after it has been read back.
 
 use super::{BucketStore, access::Service, answer::Answer, client::Client, request::Request, xml::Document};
 use crate::{MARKER, ObjectName, StoreError};
@@ -22,30 +22,30 @@ impl BucketStore {
         Self::over(client).await
     }
 
-    /// Checks that the bucket has Object Lock.
+    /// Checks that the bucket has Object Lock enabled.
     ///
     /// # Errors
-    /// [`StoreError::Remote`] where it has not.
+    /// [`StoreError::Remote`] if it is not enabled.
     pub async fn check_locks(&self) -> Result<(), StoreError> {
         check_enabled(&self.client).await
     }
 
-    /// The time by the service's clock, within some minutes.
+    /// The time by the service's clock, accurate to a few minutes.
     #[must_use]
     pub fn now(&self) -> UnixMillis {
         self.client.now()
     }
 
-    /// When the lock of an object's chosen version ends, or ended.
+    /// Returns the expiry of the lock on an object's chosen version. It may be in the past.
     ///
     /// # Errors
-    /// [`StoreError::Remote`] when the service does not answer or refuses.
+    /// [`StoreError::Remote`] if the service is unreachable or refuses the request.
     pub async fn lock_end(&self, name: &ObjectName) -> Result<Option<UnixMillis>, StoreError> {
         let answer = self.read(Request::object(Method::HEAD, name.as_str())).await?;
         Ok(answer.and_then(|answer| answer.locked_until?.as_millisecond().try_into().ok()))
     }
 
-    /// Locks the chosen version of an object, or of the marker. A longer one stays.
+    /// Locks the chosen version of an object, or of the marker if `name` is `None`. An existing longer lock is kept.
     ///
     /// # Errors
     /// [`StoreError::Remote`] unless the lock is confirmed.
@@ -71,12 +71,13 @@ async fn extend(client: &Client, name: &str, until: UnixMillis) -> Result<(), St
     Ok(())
 }
 
-/// Sends an upload with the store's lock, if it has one, and reads that back.
+/// Sends an upload. If the store has a lock period, locks the object and reads the lock back.
 pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Answer, StoreError> {
     let Some(period) = client.lock_period else {
         return client.send(request).await;
     };
-    // On the marker first: each failed attempt below leaves a version that is billed and cannot be deleted.
+    // Test locking on the marker first. Each failed attempt below would leave a version that is billed and cannot be
+    // deleted.
     if !client.can_lock.load(Ordering::Relaxed) {
         if locked_until(client, MARKER).await?.is_none() {
             extend(client, MARKER, client.now() + period).await?;
@@ -113,9 +114,9 @@ pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
             let mode = rule.and_then(|rule| rule.default_retention?.mode);
             // Only credentials that can bypass locks may turn a governance lock into a compliance lock.
             if mode.as_deref() == Some("GOVERNANCE") {
-                let why = "the bucket's default retention uses governance mode, which prevents compliance locks; \
+                let reason = "the bucket's default retention uses governance mode, which prevents compliance locks; \
                     remove the default retention, or omit `object_lock`";
-                return Err(client.error(why));
+                return Err(client.error(reason));
             }
             return Ok(());
         }

@@ -12,9 +12,9 @@ use std::{
 };
 use tokio::time::{Instant, timeout_at};
 
-/// Progress is recorded each time the connection takes this many bytes.
+/// Progress is recorded each time the connection accepts this many bytes.
 const FRAME_LEN: usize = 64 * 1024;
-/// Bytes that may still be in socket buffers after the connection has taken them.
+/// Bytes that may still be in socket buffers after the connection has accepted them.
 const BUFFERED_MAX: usize = 4 << 20;
 /// The slowest supported upload, in bytes per second.
 const UPLOAD_RATE_MIN: usize = 16 * 1024;
@@ -43,8 +43,8 @@ impl Watchdog {
         (watchdog, reqwest::Body::wrap(WatchedBody { bytes, progressed }))
     }
 
-    /// Returns `None` after `idle` without progress. Buffers empty unobserved, so extra time is allowed if the link has been slow or
-    /// earlier attempts timed out.
+    /// Waits for the response, or returns `None` after `idle` without progress. The draining of socket buffers cannot
+    /// be observed, so extra time is allowed if the link has been slow or earlier attempts timed out.
     pub async fn wait<T>(
         &self,
         idle: Duration,

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use reqwest::{Method, Url};
 use std::collections::BTreeMap;
 
-/// Largest response that is neither an object nor a listing, in bytes.
+/// Maximum size of a response that is neither an object nor a listing, in bytes.
 pub(super) const ANSWER_MAX: usize = 64 * 1024;
 
 #[derive(Clone)]
@@ -17,7 +17,7 @@ pub(super) struct Request {
     /// Names are in lower case.
     pub headers: BTreeMap<&'static str, String>,
     pub body: Bytes,
-    /// Reading stops once the response is larger.
+    /// Reading stops once the response exceeds this many bytes.
     pub max: usize,
     /// Milliseconds for which the uploaded object is locked.
     pub lock_period: Option<u64>,
@@ -53,7 +53,7 @@ impl Request {
         }
     }
 
-    /// `len` must not be zero.
+    /// A request for a byte range of an object. `len` must not be zero.
     pub fn range(name: &str, offset: u64, len: usize) -> Self {
         let request = Self {
             max: len,
@@ -75,7 +75,7 @@ impl Request {
             .collect()
     }
 
-    /// `extra` holds encoded query parameters to append.
+    /// Returns the request's URL. `extra` holds encoded query parameters to append.
     pub fn url(&self, bucket: &Url, prefix: &str, extra: impl IntoIterator<Item = String>) -> Url {
         let mut url = bucket.clone();
         if let Some(name) = &self.object {

@@ -1,4 +1,4 @@
-//! How long to wait before a request is repeated.
+//! The delays between retries of a bucket request.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use std::time::Duration;
 const BACKOFF_MS: [u64; 5] = [50, 200, 500, 1500, 4000];
 /// The delay of all later retries.
 const LATE_DELAY: Duration = Duration::from_secs(10);
-/// Later retries while the service throttles requests.
+/// Number of late retries while the service throttles requests.
 const THROTTLED_RETRIES: usize = 3;
-/// Later retries for a caller that waits out outages: at least five minutes.
+/// Number of late retries for a caller that waits out outages. They last at least five minutes.
 const PATIENT_RETRIES: usize = 30;
-/// Longest `Retry-After` that is honoured.
+/// Maximum `Retry-After` that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
-/// The number of the first late retry.
+/// The index of the first late retry, which follows those in `BACKOFF_MS`.
 pub(super) const FIRST_LATE: usize = BACKOFF_MS.len();
 
 /// How long a failure is retried.

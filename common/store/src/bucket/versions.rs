@@ -1,5 +1,7 @@
-//! Reading past deletions and overwrites. A lock keeps a version, not a name: whoever may write can add other versions and lock them,
-//! on some services with an earlier date too. So where a name has several, its content decides.
+//! Reads object versions in order to undo deletions and overwrites.
+//!
+//! A lock protects a version and not a name. Anyone with write access can add and lock other versions, on some services
+//! even with an earlier date. If a name has several versions, their content therefore decides which one is genuine.
 
 use super::{
     BucketStore,
@@ -14,7 +16,7 @@ use parking_lot::Mutex;
 use reqwest::Method;
 use std::{collections::BTreeMap, path::Path};
 
-/// Names whose locks are asked for at a time.
+/// Number of objects whose locks are looked up concurrently.
 const LOOKUPS: usize = 32;
 
 #[derive(Clone)]
@@ -24,7 +26,7 @@ struct Version {
     is_archived: bool,
 }
 
-/// The candidates for each name, oldest first. Requests mean the first.
+/// The candidate versions of each name, oldest first. Requests address the first one.
 pub(super) struct Versions(Mutex<BTreeMap<String, Vec<Version>>>);
 
 impl Versions {
@@ -52,10 +54,10 @@ impl Versions {
 }
 
 impl BucketStore {
-    /// Opens a store to read the oldest version of each object, until another one is chosen.
+    /// Opens a store that reads the oldest version of each object until another one is chosen.
     ///
     /// # Errors
-    /// As [`Self::open`], and where the service lists no versions.
+    /// As [`Self::open`], and if the service cannot list versions.
     pub async fn open_versions(location: &str, credentials: &Path) -> Result<Self, StoreError> {
         Self::over_versions(Client::new(location, credentials).await?).await
     }
@@ -67,16 +69,17 @@ impl BucketStore {
         Self::over(client).await
     }
 
-    /// How many versions of an object are candidates.
+    /// Returns the number of candidate versions of an object.
     #[must_use]
     pub fn version_count(&self, name: &ObjectName) -> usize {
         candidates(&self.client, name.as_str()).len()
     }
 
-    /// Drops unlocked versions where there is a locked one, and returns the objects that still have several.
+    /// Discards the unlocked candidates of each object that has a locked one. Returns the objects that still have
+    /// several candidates.
     ///
     /// # Errors
-    /// [`StoreError::Remote`] when the service does not answer.
+    /// [`StoreError::Remote`] if the service is unreachable.
     pub async fn prefer_locked(&self) -> Result<Vec<ObjectName>, StoreError> {
         let lookups = stream::iter(self.ambiguous()).map(|name| async move {
             let mut locked = Vec::new();
@@ -98,10 +101,11 @@ impl BucketStore {
         Ok(self.ambiguous())
     }
 
-    /// Downloads versions of at most `max` bytes until one is genuine, and reads that one from then on. False where none is.
+    /// Downloads versions of at most `max` bytes until one is genuine, and uses that one for later reads. Returns
+    /// `false` if none is genuine.
     ///
     /// # Errors
-    /// [`StoreError::Remote`] when the service does not answer.
+    /// [`StoreError::Remote`] if the service is unreachable.
     pub async fn choose(
         &self,
         name: &ObjectName,
@@ -162,9 +166,9 @@ fn candidates(client: &Client, name: &str) -> Vec<Version> {
         .unwrap_or_default()
 }
 
-fn narrow(client: &Client, name: &str, to: Vec<Version>) {
+fn narrow(client: &Client, name: &str, versions: Vec<Version>) {
     if let Some(all) = &client.versions {
-        all.0.lock().insert(name.into(), to);
+        all.0.lock().insert(name.into(), versions);
     }
 }
 
@@ -180,7 +184,7 @@ async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreEr
         ("prefix", prefix.clone()),
         ("encoding-type", "url".into()),
     ]);
-    let broken = || client.error("the version listing is truncated or malformed");
+    let malformed = || client.error("the version listing is truncated or malformed");
     for _ in 0..PAGES_MAX {
         let answer = client.accept(client.send(request.clone()).await?)?;
         let Some(Document::ListVersionsResult {
@@ -190,14 +194,14 @@ async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreEr
             next_version_id_marker,
         }) = Document::parse(&answer.body)
         else {
-            return Err(broken());
+            return Err(malformed());
         };
         for item in items {
             if let Some(name) = decode_key(&item.key).strip_prefix(prefix)
                 && (name == MARKER || name.parse::<ObjectName>().is_ok())
             {
                 let version = Version {
-                    id: item.version_id.ok_or_else(broken)?,
+                    id: item.version_id.ok_or_else(malformed)?,
                     len: item.size,
                     is_archived: item.storage_class.as_deref().is_some_and(is_archive_class),
                 };
@@ -209,9 +213,9 @@ async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreEr
             return Ok(all);
         }
         request.query.extend([
-            ("key-marker", decode_key(&next_key_marker.ok_or_else(broken)?)),
-            ("version-id-marker", next_version_id_marker.ok_or_else(broken)?),
+            ("key-marker", decode_key(&next_key_marker.ok_or_else(malformed)?)),
+            ("version-id-marker", next_version_id_marker.ok_or_else(malformed)?),
         ]);
     }
-    Err(broken())
+    Err(malformed())
 }

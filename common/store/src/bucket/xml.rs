@@ -1,4 +1,4 @@
-//! The XML documents that S3 and Azure answer with, reduced to the fields that are used.
+//! The XML documents that S3 and Azure return, reduced to the fields that are used.
 
 use serde::Deserialize;
 
@@ -79,13 +79,14 @@ pub(super) struct Properties {
 }
 
 impl Document {
-    /// None for a truncated document, and for any other, such as a proxy's login page.
+    /// Returns `None` for a truncated or unknown document, such as a proxy's login page.
     pub fn parse(body: &[u8]) -> Option<Self> {
         quick_xml::de::from_str(&String::from_utf8_lossy(body)).ok()
     }
 }
 
-/// A key as `encoding-type=url` has it: XML cannot hold every key. Those of a store are the same where a service ignores that.
+/// Decodes a key from a listing with `encoding-type=url`, which is requested because XML cannot represent every key. A
+/// store's own keys need no encoding, so they are also correct if the service ignores that parameter.
 pub(super) fn decode_key(key: &str) -> String {
     percent_encoding::percent_decode_str(&key.replace('+', " "))
         .decode_utf8_lossy()

@@ -1,10 +1,12 @@
-//! What file systems, NAS and desktops put into directories by themselves: it makes no directory used, and is no stray.
+//! Names of the entries that file systems, NAS devices and desktops create automatically.
+//!
+//! A directory with only such entries counts as empty, and they are not reported as stray files.
 
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _};
 
-/// Whole names.
+/// Names that must match exactly.
 const NAMES: [&str; 30] = [
-    // Linux: checked file systems, quotas
+    // Linux: fsck and quotas
     "lost+found",
     "aquota.user",
     "aquota.group",
@@ -19,7 +21,7 @@ const NAMES: [&str; 30] = [
     ".snap",
     "#snapshot",
     "@Recently-Snapshot",
-    // Indexes and bins of NAS: Synology, QNAP
+    // NAS indexes and recycle bins: Synology, QNAP
     "@eaDir",
     "@tmp",
     "#recycle",
@@ -43,11 +45,10 @@ const NAMES: [&str; 30] = [
     ".Trash",
 ];
 
-/// Beginnings of names: bins by user, files that were removed while somebody had them open (NFS, FUSE), attributes that macOS keeps
-/// beside a file.
+/// Name prefixes: per-user trash directories, files deleted while open (NFS, FUSE), and macOS attribute files.
 const PREFIXES: [&str; 4] = [".Trash-", ".nfs", ".fuse_hidden", "._"];
 
-/// Whether such a thing has this name.
+/// Whether `name` is that of an automatically created entry.
 #[must_use]
 pub fn is_foreign(name: &OsStr) -> bool {
     NAMES.iter().any(|known| name == *known)

@@ -1,4 +1,5 @@
-//! The marker file: proof that a directory is a certain store and that its disk is mounted.
+//! The marker file, which identifies a directory as a particular store and proves that its disk is mounted. Also
+//! creates and locks stores.
 
 use super::foreign::is_foreign;
 use crate::{Area, StoreError, name::MARKER};
@@ -13,7 +14,7 @@ use std::{
 
 /// Directory of unfinished uploads.
 pub(super) const TMP: &str = "tmp";
-/// Locked beside the marker where nobody else could read that if it were locked alone.
+/// The lock file, used on file systems where an exclusive lock on the marker would block its readers.
 pub(super) const LOCK: &str = "holdfast-store.lock";
 const VERSION: u32 = 1;
 pub(crate) const MARKER_MAX: u64 = 64 * 1024;
@@ -24,14 +25,14 @@ struct Marker {
     id: StoreId,
 }
 
-/// What the marker of that store holds.
+/// Returns the content of the marker for the store `id`.
 pub(crate) fn text(id: StoreId) -> String {
     format!(
         "# This directory is a Holdfast store. Without this file it counts as offline; keep it.\nversion = {VERSION}\nid = \"{id}\"\n"
     )
 }
 
-/// How people put a lost marker back.
+/// Returns instructions for recreating a lost marker.
 #[must_use]
 pub fn marker_hint(id: StoreId) -> String {
     format!(
@@ -39,9 +40,9 @@ pub fn marker_hint(id: StoreId) -> String {
     )
 }
 
-/// Makes the directories, then, last of all, the marker.
+/// Creates the store's directories and, as the last step, its marker.
 pub(super) fn create(path: &Path, id: StoreId) -> Result<(), StoreError> {
-    let failed = |doing| move |e| StoreError::io(doing, path, e);
+    let failed = |operation| move |e| StoreError::io(operation, path, e);
     fs::create_dir_all(path).map_err(failed("creating the store's directory"))?;
     refuse_used(path)?;
     for dir in Area::ALL.iter().map(|area| area.dir()).chain([TMP]) {
@@ -57,7 +58,7 @@ pub(super) fn create(path: &Path, id: StoreId) -> Result<(), StoreError> {
         .map_err(failed("writing the marker"))
 }
 
-/// Writes or replaces a small file at the top of a store, durably.
+/// Durably writes or replaces a small file in the store's root.
 pub(super) fn write_file(path: &Path, name: &str, text: &str) -> io::Result<()> {
     let temporary = path.join(TMP).join(name);
     let mut file = File::create(&temporary)?;
@@ -67,13 +68,13 @@ pub(super) fn write_file(path: &Path, name: &str, text: &str) -> io::Result<()> 
     sync_dir(path)
 }
 
-/// What keeps other processes from serving a store, for as long as it is not dropped.
+/// Prevents other processes from serving a store until it is dropped.
 pub(super) struct Lock {
     _marker: File,
     _beside: Option<File>,
 }
 
-/// Reads the marker of a store that is only read.
+/// Reads the marker without locking the store.
 pub(super) fn read(path: &Path) -> Result<StoreId, StoreError> {
     let file = File::open(path.join(MARKER)).map_err(|e| not_opened(path, e))?;
     parse(path, &file)
@@ -82,11 +83,11 @@ pub(super) fn read(path: &Path) -> Result<StoreId, StoreError> {
 /// Locks the store, then reads its marker.
 pub(super) fn open(path: &Path) -> Result<(StoreId, Lock), StoreError> {
     let file = open_to_lock(&path.join(MARKER)).map_err(|e| not_opened(path, e))?;
-    let beside = lock(path, &file)?;
+    let lock_file = lock(path, &file)?;
     let id = parse(path, &file)?;
     let lock = Lock {
         _marker: file,
-        _beside: beside,
+        _beside: lock_file,
     };
     Ok((id, lock))
 }
@@ -101,8 +102,8 @@ fn not_opened(path: &Path, error: io::Error) -> StoreError {
     }
 }
 
-/// For writing, though nothing is written: over NFS an exclusive lock needs that (flock(2)). A disk of this host's own locks
-/// also what somebody else wrote.
+/// Opens the file for writing, because an exclusive lock over NFS requires that (flock(2)). Falls back to read-only,
+/// which is enough on a local disk, for example if another user owns the file.
 fn open_to_lock(path: &Path) -> io::Result<File> {
     match OpenOptions::new().read(true).write(true).open(path) {
         Err(e)
@@ -134,41 +135,44 @@ pub(crate) fn parse(path: &Path, file: impl io::Read) -> Result<StoreId, StoreEr
     Ok(parsed.id)
 }
 
-/// Keeps other processes from serving the same store. Over SMB a locked file can be read through nothing but its lock
-/// (flock(2)), and recovery reads the marker beside whoever serves the store: there the marker is locked shared, which keeps out
-/// whoever locks it alone, and another file exclusively, which is returned.
+/// Prevents other processes from serving the same store.
+///
+/// Normally the marker is locked exclusively. Over SMB, such a file can be read only through the locking descriptor
+/// (flock(2)), but an offline restore must read the marker while the store is being served. In that case a separate
+/// file is locked exclusively and returned. The marker then gets a shared lock, which keeps out processes that lock
+/// only the marker.
 fn lock(path: &Path, marker: &File) -> Result<Option<File>, StoreError> {
     use rustix::fs::FlockOperation::{NonBlockingLockExclusive, NonBlockingLockShared, Unlock};
-    let beside = path.join(LOCK);
-    let can_be_read =
+    let lock_file = path.join(LOCK);
+    let try_read_marker =
         || File::open(path.join(MARKER)).and_then(|mut file| io::Read::read(&mut file, &mut [0]));
-    if !beside.exists() {
+    if !lock_file.exists() {
         flock(path, marker, NonBlockingLockExclusive)?;
-        if can_be_read().is_ok() {
+        if try_read_marker().is_ok() {
             return Ok(None);
         }
         flock(path, marker, Unlock)?;
     }
-    let beside = File::options()
+    let lock_file = File::options()
         .create(true)
         .truncate(false)
         .write(true)
-        .open(&beside);
-    let beside = beside.map_err(|e| StoreError::io("creating the lock file", path.join(LOCK), e))?;
-    flock(path, &beside, NonBlockingLockExclusive)?;
+        .open(&lock_file);
+    let lock_file = lock_file.map_err(|e| StoreError::io("creating the lock file", path.join(LOCK), e))?;
+    flock(path, &lock_file, NonBlockingLockExclusive)?;
     flock(path, marker, NonBlockingLockShared)?;
-    Ok(Some(beside))
+    Ok(Some(lock_file))
 }
 
-fn flock(path: &Path, file: &File, how: rustix::fs::FlockOperation) -> Result<(), StoreError> {
+fn flock(path: &Path, file: &File, operation: rustix::fs::FlockOperation) -> Result<(), StoreError> {
     use rustix::io::Errno;
     let conflict = |reason: &str| StoreError::Conflict {
         path: path.to_owned(),
         reason: reason.into(),
     };
-    match rustix::fs::flock(file, how) {
+    match rustix::fs::flock(file, operation) {
         Ok(()) => Ok(()),
-        // SMB servers say the latter.
+        // SMB servers return `EACCES`.
         Err(Errno::WOULDBLOCK | Errno::ACCESS) => {
             Err(conflict("another process is using it; stop that process first"))
         }
@@ -179,7 +183,7 @@ fn flock(path: &Path, file: &File, how: rustix::fs::FlockOperation) -> Result<()
     }
 }
 
-/// Whether a store can be made there: nothing lies in that directory, or it is missing.
+/// Whether a store can be created at `path`, because the directory is empty or missing.
 pub(super) fn is_unused(path: &Path) -> Result<bool, StoreError> {
     match first_thing(path) {
         Ok(found) => Ok(found.is_none()),
@@ -202,7 +206,8 @@ fn refuse_used(path: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// Anything that lies there, save what file systems put there themselves and what an interrupted `create` leaves.
+/// Returns an entry that prevents creating a store. Ignores entries that file systems create and the leftovers of an
+/// interrupted `create`.
 fn first_thing(path: &Path) -> io::Result<Option<OsString>> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -216,7 +221,7 @@ fn first_thing(path: &Path) -> io::Result<Option<OsString>> {
     Ok(None)
 }
 
-/// Whether a directory of a store holds nothing yet, save a marker that did not get its place.
+/// Whether a store's subdirectory is empty, apart from a temporary marker that was never renamed.
 fn is_left_by_create(dir: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
@@ -230,7 +235,7 @@ fn is_left_by_create(dir: &Path) -> io::Result<bool> {
 /// Makes a directory's entries durable.
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     match File::open(path)?.sync_all() {
-        // Some file systems of other hosts sync no directories (fsync(2)): their server does what it does.
+        // Some network file systems cannot sync directories (fsync(2)). Durability then depends on the server.
         Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(()),
         synced => synced,
     }

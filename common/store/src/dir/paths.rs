@@ -1,4 +1,4 @@
-//! Paths, open descriptors and directory syncs of a directory store; everything here blocks.
+//! The paths, cached descriptors and directory syncs of a directory store. All functions here block.
 
 use super::{
     foreign::is_foreign,
@@ -23,9 +23,9 @@ use std::{
 /// The directory of a controller's stream tails, which are not objects. `holdfast_repo::tail` defines its content.
 const TAILS: &str = "tails";
 
-/// Packs kept open for reading: restores come back to the same ones again and again.
+/// Maximum number of packs kept open. Restores read the same packs repeatedly.
 const DESCRIPTORS_KEPT: usize = 128;
-/// Beginning of the names of temporary files.
+/// Prefix of the names of temporary files.
 pub(super) const UPLOAD: &str = "upload-";
 
 /// The shared state of one opened store.
@@ -34,9 +34,10 @@ pub(super) struct Paths {
     pub(super) id: StoreId,
     pub(super) read_only: bool,
     _lock: Option<Lock>,
-    /// Counts temporary files; the lock makes this process the only one that names any.
+    /// Counter for temporary file names. The store's lock ensures that no other process creates any.
     pub(super) uploads: AtomicU64,
-    /// Directories whose own entry this process has synced. One that was there before may not be durable.
+    /// Directories whose entry in their parent this process has synced. A directory that already existed may not be
+    /// durable.
     synced_dirs: Mutex<HashSet<String>>,
     descriptors: Mutex<HashMap<ObjectName, (Arc<File>, u64)>>,
     reads: AtomicU64,
@@ -66,7 +67,7 @@ impl Paths {
         self.root.join(name.as_str())
     }
 
-    /// A missing object means nothing while the marker is missing too.
+    /// Checks that the marker exists. Without it, a missing object may only mean that the disk is unmounted.
     pub(super) fn check_online(&self) -> Result<(), StoreError> {
         if self.root.join(MARKER).is_file() {
             return Ok(());
@@ -93,7 +94,7 @@ impl Paths {
         Ok(())
     }
 
-    /// Removes what uploads of an earlier process left.
+    /// Removes the temporary files that an earlier process left behind.
     pub(super) fn clean_tmp(&self) -> Result<(), StoreError> {
         let tmp = self.root.join(TMP);
         let failed = |e| StoreError::io("removing old temporary files", &tmp, e);
@@ -115,12 +116,12 @@ impl Paths {
         Ok(())
     }
 
-    /// Closes the object's file, if it is kept open: the next reader opens what has its name then.
+    /// Drops the object's cached descriptor, so that the next read reopens the file by name.
     pub(super) fn forget(&self, name: &ObjectName) {
         self.descriptors.lock().remove(name);
     }
 
-    /// Makes an object's directory, and durable before anything in it counts.
+    /// Creates an object's directory and makes it durable, before any object in it is acknowledged.
     pub(super) fn ensure_dir(&self, name: &ObjectName) -> Result<(), StoreError> {
         let parent = name.parent();
         if self.synced_dirs.lock().contains(parent) {
@@ -142,7 +143,8 @@ impl Paths {
         Ok(())
     }
 
-    /// Syncs a directory. After a failure nobody knows what is on disk, so the store takes no more writes.
+    /// Syncs a directory. After any failure other than a full disk, the state on disk is unknown, so the store refuses
+    /// further writes.
     pub(super) fn sync(&self, dir: &Path) -> Result<(), StoreError> {
         self.step_sync_dir(|| sync_dir(dir)).map_err(|error| {
             let error = StoreError::io("syncing a directory", dir, error);
@@ -155,8 +157,8 @@ impl Paths {
 
     pub(super) fn open_object(&self, name: &ObjectName) -> Result<Arc<File>, StoreError> {
         let tick = self.reads.fetch_add(1, Ordering::Relaxed);
-        if let Some((file, used)) = self.descriptors.lock().get_mut(name) {
-            *used = tick;
+        if let Some((file, last_used)) = self.descriptors.lock().get_mut(name) {
+            *last_used = tick;
             return Ok(Arc::clone(file));
         }
         let file = match File::open(self.file(name)) {
@@ -168,15 +170,15 @@ impl Paths {
             Err(e) => return Err(StoreError::io("opening an object", self.file(name), e)),
         };
         if name.area() == Area::Packs {
-            let mut kept = self.descriptors.lock();
-            if kept.len() >= DESCRIPTORS_KEPT {
-                let oldest = kept
+            let mut cache = self.descriptors.lock();
+            if cache.len() >= DESCRIPTORS_KEPT {
+                let oldest = cache
                     .iter()
-                    .min_by_key(|(_, (_, used))| *used)
+                    .min_by_key(|(_, (_, last_used))| *last_used)
                     .map(|(name, _)| name.clone());
-                oldest.and_then(|name| kept.remove(&name));
+                oldest.and_then(|name| cache.remove(&name));
             }
-            kept.insert(name.clone(), (Arc::clone(&file), tick));
+            cache.insert(name.clone(), (Arc::clone(&file), tick));
         }
         Ok(file)
     }
@@ -184,7 +186,7 @@ impl Paths {
     pub(super) fn delete(&self, name: &ObjectName) -> Result<(), StoreError> {
         self.check_writable()?;
         let path = self.file(name);
-        // First: over NFS a file that is open only gets another name.
+        // Close the file first, because NFS only renames a file that is still open.
         self.forget(name);
         let removed = self.step_delete(|| fs::remove_file(&path));
         self.forget(name);
@@ -198,7 +200,7 @@ impl Paths {
             }
             Err(e) => return Err(StoreError::io("deleting an object", path, e)),
         }
-        // Also when it was gone already: an earlier deletion may have ended before its sync.
+        // Sync even if the file was missing: an earlier deletion may have been interrupted before its sync.
         self.sync(&self.root.join(name.parent()))
     }
 
@@ -234,7 +236,7 @@ impl Paths {
                         len: meta.len(),
                         is_archived: false,
                     }),
-                    // Deleted between the two calls, or a stray.
+                    // A stray entry, or an object that was deleted after the directory was read.
                     Ok(_) => {}
                     Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                     Err(e) => return Err(StoreError::io("listing objects", self.file(&name), e)),
@@ -283,7 +285,7 @@ impl Paths {
         Ok(strays)
     }
 
-    /// Sorted names in one directory; a directory that is not there is empty.
+    /// Returns the sorted names in a directory. A missing directory counts as empty.
     fn entries(&self, dir: &str) -> Result<Vec<String>, StoreError> {
         let path = self.root.join(dir);
         let failed = |e| StoreError::io("listing a directory", &path, e);
@@ -309,9 +311,9 @@ fn is_layout_dir(path: &str) -> bool {
         .and_then(|top| Area::ALL.into_iter().find(|area| area.dir() == top));
     match (area, parts.next(), parts.next()) {
         (Some(_), None, _) => true,
-        (Some(Area::Packs), Some(two), None) => {
-            two.len() == 2
-                && two
+        (Some(Area::Packs), Some(shard), None) => {
+            shard.len() == 2
+                && shard
                     .bytes()
                     .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
         }
@@ -322,7 +324,7 @@ fn is_layout_dir(path: &str) -> bool {
     }
 }
 
-/// The places where a test's plan may strike; without one they are the bare calls.
+/// Fault injection points. Without a planned fault, each one just performs the operation.
 #[cfg(any(test, feature = "testing"))]
 impl Paths {
     pub(super) fn step_sync_dir(&self, action: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
@@ -367,7 +369,7 @@ impl Paths {
     }
 }
 
-/// The places where a test's plan may strike; without one they are the bare calls.
+/// Fault injection points, which just perform the operation outside tests.
 #[cfg(not(any(test, feature = "testing")))]
 impl Paths {
     pub(super) fn step_sync_dir(&self, action: impl FnOnce() -> io::Result<()>) -> io::Result<()> {

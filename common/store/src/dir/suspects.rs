@@ -13,7 +13,7 @@ pub(super) const SUSPECTS: &str = "suspect-packs";
 /// Durably records a suspect pack in the store at `root`.
 ///
 /// # Errors
-/// When the store cannot be written.
+/// If the store cannot be written.
 pub fn record_suspect_pack(root: &Path, pack: PackId) -> Result<(), StoreError> {
     let dir = root.join(SUSPECTS);
     let write = || -> io::Result<()> {

@@ -138,7 +138,7 @@ fn what_file_systems_and_nas_put_there_makes_no_directory_used() {
     assert!(DirStore::is_unused(&path).unwrap());
     std::fs::create_dir_all(path.join("tmp")).unwrap();
     std::fs::write(path.join("tmp/letter"), "dear").unwrap();
-    assert!(!DirStore::is_unused(&path).unwrap(), "somebody's own files");
+    assert!(!DirStore::is_unused(&path).unwrap(), "it contains a user's file");
     assert_eq!(
         DirStore::create(&path, ID).err().unwrap().kind(),
         ErrorKind::Conflict
@@ -161,7 +161,8 @@ async fn a_file_that_was_put_in_place_of_a_damaged_one_is_seen() {
     assert_eq!(store.get_range(&pack(1), 0, 7).await.unwrap(), "as good");
 }
 
-/// As over SMB, where a locked file can be read by nobody else: its lock file says that the marker is not locked alone.
+/// Simulates SMB, where other processes cannot read a locked file. If the lock file exists, the marker gets only a
+/// shared lock.
 #[test]
 fn a_store_that_is_locked_by_a_file_beside_its_marker_is_served_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -173,10 +174,10 @@ fn a_store_that_is_locked_by_a_file_beside_its_marker_is_served_once() {
         ErrorKind::Conflict
     );
     let marker = std::fs::File::open(dir.path().join(MARKER)).unwrap();
-    let alone = rustix::fs::FlockOperation::NonBlockingLockExclusive;
+    let exclusive = rustix::fs::FlockOperation::NonBlockingLockExclusive;
     assert!(
-        rustix::fs::flock(&marker, alone).is_err(),
-        "also by programs that lock only the marker"
+        rustix::fs::flock(&marker, exclusive).is_err(),
+        "programs that lock only the marker are also locked out"
     );
     assert_eq!(DirStore::open_read_only(dir.path()).unwrap().id(), store.id());
 }

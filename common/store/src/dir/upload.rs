@@ -1,4 +1,4 @@
-//! An upload into a directory store: temporary file, data sync, name, directory sync.
+//! Uploads to a directory store: write a temporary file, sync it, rename it, then sync the directory.
 
 use super::{
     marker::TMP,
@@ -16,11 +16,11 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// Pieces gathered before a write, so that a blocking thread is not woken for every small frame.
+/// Number of bytes buffered before a write, so that a blocking thread is not woken for every small frame.
 const GATHER: usize = 1024 * 1024;
 const DOING: &str = "writing an object";
 
-/// The blocking half; it removes its file unless that got its name.
+/// The temporary file of an upload, with blocking I/O. It is deleted on drop unless it was renamed.
 struct Temporary {
     paths: Arc<Paths>,
     path: PathBuf,
@@ -31,7 +31,7 @@ struct Temporary {
 impl Drop for Temporary {
     fn drop(&mut self) {
         if !self.named {
-            // Best effort: what stays is removed at the next start.
+            // Best effort: leftovers are removed at the next start.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -80,7 +80,7 @@ impl DirUpload {
         })
     }
 
-    /// Runs blocking work on the file; whatever goes wrong, the file is gone afterwards.
+    /// Runs blocking work on the temporary file. Any error deletes the file.
     async fn on_file<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut Temporary) -> Result<T, StoreError> + Send + 'static,
@@ -89,10 +89,11 @@ impl DirUpload {
             path: self.root.clone(),
         };
         let mut temporary = self.temporary.take().ok_or(poisoned)?;
-        let task = tokio::task::spawn_blocking(move || work(&mut temporary).map(|done| (temporary, done)));
-        let (temporary, done) = task.await.map_err(|_| StoreError::Worker(DOING))??;
+        let task =
+            tokio::task::spawn_blocking(move || work(&mut temporary).map(|output| (temporary, output)));
+        let (temporary, output) = task.await.map_err(|_| StoreError::Worker(DOING))??;
         self.temporary = Some(temporary);
-        Ok(done)
+        Ok(output)
     }
 }
 
@@ -131,7 +132,7 @@ impl Upload for DirUpload {
 
     async fn abort(mut self: Box<Self>) {
         if let Some(temporary) = self.temporary.take() {
-            // Dropping it is the removal; a failure is mended at the next start.
+            // Dropping deletes the file. If that fails, it is removed at the next start.
             let _ = tokio::task::spawn_blocking(move || drop(temporary)).await;
         }
     }
@@ -147,7 +148,7 @@ impl Temporary {
         Ok(())
     }
 
-    /// Syncs the bytes, then gives the file its name by `rename`, which says whether it did.
+    /// Syncs the data, then moves the file to its final path with `rename`, which returns whether it renamed the file.
     fn name(
         &mut self,
         name: &ObjectName,
@@ -178,10 +179,10 @@ impl Temporary {
     fn finish(&mut self, name: &ObjectName) -> Result<Finished, StoreError> {
         let target = self.name(name, rename_new)?;
         let created = self.named;
-        // Also for an object that was there: whoever wrote it may have died before this sync.
+        // Sync even if the object existed: its writer may have crashed before this step.
         let synced = self.paths.sync(&self.paths.root.join(name.parent()));
         if let (Err(StoreError::NoSpace { .. }), true) = (&synced, created) {
-            // Nothing was promised yet, and there is no room: take the name back.
+            // The disk is full and the upload has not been acknowledged, so remove the object again.
             let _ = fs::remove_file(&target);
         }
         synced?;
@@ -193,14 +194,14 @@ impl Temporary {
     }
 }
 
-/// Gives the file its name unless that is taken; says whether it did.
+/// Renames the file unless the target exists. Returns whether it was renamed.
 fn rename_new(from: &Path, to: &Path) -> io::Result<bool> {
     use rustix::io::Errno;
     match rustix::fs::renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         Ok(()) => Ok(true),
         Err(Errno::EXIST) => Ok(false),
-        // Network and FUSE file systems may not know the flag. The store's lock makes us the only
-        // writer, and objects of one name have one content, so looking first is enough.
+        // Network and FUSE file systems may not support the flag. Checking first is enough, because the store's lock
+        // makes this process the only writer and a name always has the same content.
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             if to.symlink_metadata().is_ok() {
                 return Ok(false);
