@@ -5,7 +5,7 @@ use crate::error::{NetError, Result};
 /// Adds the default port to an address without one.
 ///
 /// # Errors
-/// `Invalid` when it is not `host` or `host:port`.
+/// `Invalid` if the address is neither `host` nor `host:port`.
 pub fn with_port(address: &str) -> Result<String> {
     let bad = || {
         NetError::Invalid(format!(
@@ -26,5 +26,5 @@ pub fn with_port(address: &str) -> Result<String> {
     Ok(address.to_owned())
 }
 
-/// The port of controllers unless an address names another.
+/// The controllers' port, unless an address specifies another.
 pub const DEFAULT_PORT: u16 = 7443;

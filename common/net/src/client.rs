@@ -1,4 +1,4 @@
-//! The client side of the wire: connections to whichever controller answers, over TLS 1.3 only.
+//! Client connections to whichever controller answers, over TLS 1.3 only.
 
 mod addresses;
 mod connect_error;
@@ -41,18 +41,19 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// A connection that carries trace context with every call; give it to a generated client's `new`.
-/// It connects again by itself when the peer was away.
+/// A connection that sends the trace context with every call. Pass it to a generated client's `new`. It reconnects
+/// automatically after an outage.
 pub type Connection = InterceptedService<Channel, TraceInterceptor>;
 
 /// A cluster member pings a client from which it has received nothing for this long.
 pub const MEMBER_PING_INTERVAL: Duration = Duration::from_secs(2);
-/// A name in the certificate of every cluster member. It tells a client to expect those pings.
+/// A name in the certificate of every cluster member. It tells a client to expect the member's pings.
 pub const MEMBER_DNS_NAME: &str = "member.holdfast.internal";
 /// Connection timeout between cluster members.
 const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Who we are and whom we trust. Clones share the certificate, so that one renewal serves all connections.
+/// The client's certificate and its rule for trusting servers. Clones share the certificate, so one renewal applies to
+/// all connections.
 #[derive(Clone)]
 pub struct ClientTls {
     certificate: Arc<Certificate>,
@@ -60,8 +61,10 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
+    /// Creates a configuration that presents `identity` and trusts controllers certified by `root`.
+    ///
     /// # Errors
-    /// `Invalid` when the root or our own key cannot be used.
+    /// `Invalid` if the root certificate or the client's key cannot be used.
     pub fn new(identity: &TlsIdentity, root: &CertificateDer<'_>) -> Result<Self> {
         Ok(Self {
             certificate: Arc::new(Certificate(RwLock::new(certified_key(identity)?))),
@@ -69,7 +72,8 @@ impl ClientTls {
         })
     }
 
-    /// The same for who brings a new CA to controllers whose own has ended ([`ServerRule::also_ended`]).
+    /// Like `new`, for a client that delivers a new CA to controllers whose CA has expired
+    /// ([`ServerRule::also_ended`]).
     ///
     /// # Errors
     /// As [`ClientTls::new`].
@@ -80,10 +84,10 @@ impl ClientTls {
         })
     }
 
-    /// Shows a new certificate from the next connection on.
+    /// Presents a new certificate from the next connection on.
     ///
     /// # Errors
-    /// `Invalid` when the key cannot be used.
+    /// `Invalid` if the key cannot be used.
     pub fn replace_certificate(&self, identity: &TlsIdentity) -> Result<()> {
         let certified = certified_key(identity)?;
         *self.certificate.0.write() = certified;
@@ -97,12 +101,12 @@ impl fmt::Debug for ClientTls {
     }
 }
 
-/// How patiently to connect and wait.
+/// Timeouts for connections and calls.
 #[derive(Debug, Clone)]
 pub struct ConnectOptions {
-    /// For one address, handshake included.
+    /// Timeout for connecting to one address, including the handshake.
     pub connect_timeout: Duration,
-    /// For one call from request to the head of its answer; `None` waits for ever.
+    /// Timeout for one call, from the request to the response headers; `None` waits indefinitely.
     pub call_timeout: Option<Duration>,
 }
 
@@ -115,10 +119,10 @@ impl Default for ConnectOptions {
     }
 }
 
-/// Connects to the first address (`host` or `host:port`) that answers as a controller of our cluster.
+/// Connects to the first address (`host` or `host:port`) that answers as a controller of this cluster.
 ///
 /// # Errors
-/// `Unavailable` when none answers; `Untrusted` when one answers that is not ours; `Denied` when we are refused.
+/// `Unavailable` if none answers; `Untrusted` if a foreign server answers; `Denied` if the client is refused.
 pub async fn connect<A>(addresses: &A, tls: &ClientTls, options: &ConnectOptions) -> Result<Connection>
 where
     A: ControllerAddresses + ?Sized,
@@ -133,7 +137,7 @@ where
     open(addresses, config, options).await
 }
 
-/// Several connections, for transfers that one connection's lock would slow down.
+/// Opens several connections, for transfers that a single connection's lock would slow down.
 ///
 /// # Errors
 /// As [`connect`].
@@ -154,8 +158,8 @@ where
     Ok(pool)
 }
 
-/// Connects without a certificate, to join: the server is recognised by the fingerprint of its root, which is
-/// returned for keeping.
+/// Connects without a client certificate, in order to join. The server is authenticated by the fingerprint of its root
+/// certificate, which is returned for the caller to store.
 ///
 /// # Errors
 /// As [`connect`].
@@ -179,7 +183,7 @@ pub async fn connect_join(
     Ok((connection, root))
 }
 
-/// A channel to the cluster member with that peer key. It connects on first use, and again after a failure.
+/// A channel to the cluster member whose peer key is `key`. It connects on first use, and again after a failure.
 ///
 /// # Errors
 /// `Invalid` for a malformed address or an unusable key.
@@ -208,7 +212,7 @@ pub fn connect_peer(address: &str, key: &Name, own: &TlsIdentity) -> Result<Chan
 
 fn endpoint() -> Result<Endpoint> {
     let (interval, timeout) = limits::KEEPALIVE;
-    // "http": TLS is the connector's affair, and tonic would look for a TLS layer of its own.
+    // The scheme is "http" because the connector handles TLS; otherwise tonic would look for its own TLS layer.
     Ok(Endpoint::from_shared(format!("http://{CONTROLLER_DNS_NAME}"))
         .map_err(NetError::internal("prepare a connection"))?
         .initial_stream_window_size(limits::STREAM_WINDOW)
@@ -226,7 +230,7 @@ async fn open(addresses: Addresses, config: ClientConfig, options: &ConnectOptio
     if let Some(timeout) = options.call_timeout {
         endpoint = endpoint.timeout(timeout);
     }
-    // The first dial is ours, so that its error keeps its kind; tonic uses the connection it made.
+    // Dial the first connection here, so that its error keeps its kind. The connector then hands it to tonic.
     let first = Arc::new(parking_lot::Mutex::new(Some(dialer.dial().await?)));
     let connector = tower::service_fn(move |_| {
         let dialer = dialer.clone();
@@ -291,7 +295,7 @@ impl Dialer {
         }
     }
 
-    /// Tries all that a name stands for.
+    /// Tries all IP addresses that a host name resolves to.
     async fn dial_one(self, address: String) -> Result<TlsStream<ReadAhead<TcpStream>>> {
         let address = &address;
         let dial = async {
@@ -361,7 +365,7 @@ pub fn are_loopback(addresses: &[String]) -> bool {
     })
 }
 
-/// Chain and key in the form that rustls signs with.
+/// Converts an identity's chain and key to the form that rustls signs with.
 pub(crate) fn certified_key(identity: &TlsIdentity) -> Result<Arc<CertifiedKey>> {
     let key = provider()
         .key_provider
@@ -370,7 +374,7 @@ pub(crate) fn certified_key(identity: &TlsIdentity) -> Result<Arc<CertifiedKey>>
     Ok(Arc::new(CertifiedKey::new(identity.chain().to_vec(), key)))
 }
 
-/// The certificate that we show now.
+/// The current client certificate, which can be replaced.
 struct Certificate(RwLock<Arc<CertifiedKey>>);
 
 impl fmt::Debug for Certificate {

@@ -1,58 +1,59 @@
-//! What can go wrong between the wire and the domain.
+//! The error type of this crate.
 
 mod permission_hint;
 
 use holdfast_core::{ErrorKind, HasKind};
 use std::{io, path::Path};
 
-/// An error of this crate. Texts never contain secrets: they are logged and sent to peers.
+/// An error of this crate. Messages never contain secrets, because they are logged and sent to peers.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// A file, socket or other operating system resource failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried, with the path or address.
+        /// The operation that failed, with the path or address.
         what: String,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Something given to us is malformed or makes no sense.
+    /// The input is malformed or invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Well-formed, but not allowed.
+    /// The request is well-formed, but not allowed.
     #[error("{0}")]
     Denied(String),
-    /// A certificate, signature or key that does not show what it should.
+    /// A certificate, signature or key failed verification.
     #[error("{0}")]
     Untrusted(String),
-    /// Stored or carried bytes were changed.
+    /// Stored or transmitted data is corrupt.
     #[error("{0}")]
     Corrupt(String),
-    /// Larger than a bound of `limits`.
+    /// A limit in `limits` was exceeded.
     #[error("{0}")]
     TooLarge(String),
-    /// Something exists already.
+    /// The object already exists.
     #[error("{0}")]
     Conflict(String),
-    /// A format or feature that this version does not know.
+    /// This version does not support a format or feature.
     #[error("{0}")]
     Unsupported(String),
     /// No address answered.
     #[error("{0}")]
     Unavailable(String),
-    /// The clocks of two machines are too far apart for them to trust each other. It passes once they are right.
+    /// The clocks of two machines differ too much for certificates to verify. The error disappears once they are
+    /// corrected.
     #[error("{0}")]
     Clock(String),
-    /// A defect of ours, or of a library that we rely on.
+    /// A bug in Holdfast or in a library.
     #[error("{0}")]
     Internal(String),
-    /// Another error, with what helps in this very case.
+    /// Another error, with a specific hint.
     #[error("{error}")]
     Advised {
-        /// What went wrong.
+        /// The underlying error.
         error: Box<NetError>,
-        /// What to do about it.
+        /// How to fix the problem.
         hint: String,
     },
 }
@@ -68,19 +69,19 @@ impl NetError {
 
     pub(crate) fn file(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| {
-            let keeper = match source.kind() {
+            let hint = match source.kind() {
                 io::ErrorKind::PermissionDenied => permission_hint::keeper(path),
                 _ => None,
             };
             let error = Self::io(format!("{verb} {}", path.display()))(source);
-            match keeper {
-                Some(keeper) => error.with_hint(keeper),
+            match hint {
+                Some(hint) => error.with_hint(hint),
                 None => error,
             }
         }
     }
 
-    /// Adds what helps in this very case.
+    /// Attaches a hint, replacing any previous one.
     #[must_use]
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
         let error = match self {
@@ -93,9 +94,9 @@ impl NetError {
         }
     }
 
-    /// For library calls that fail only through a defect, with what was tried.
-    pub(crate) fn internal<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> Self {
-        move |error| Self::Internal(format!("{what}: {error}"))
+    /// Returns a converter for errors of library calls that fail only because of a bug. `action` describes the call.
+    pub(crate) fn internal<E: std::fmt::Display>(action: &str) -> impl FnOnce(E) -> Self {
+        move |error| Self::Internal(format!("{action}: {error}"))
     }
 }
 

@@ -1,12 +1,12 @@
-//! Limits of a host, from the wire and to it.
+//! Converts `HostLimits` from and to their wire form.
 
 use holdfast_core::{HostLimits, IoClass};
 use holdfast_proto::v1;
 
-/// The limits of a message; none when it is absent.
+/// Parses and validates the limits in a message. An absent message means no limits.
 ///
 /// # Errors
-/// Says what is wrong, for people.
+/// A human-readable description of the invalid value.
 pub fn from_wire(wire: Option<v1::Limits>) -> Result<HostLimits, String> {
     let v1::Limits {
         bandwidth,
@@ -25,7 +25,7 @@ pub fn from_wire(wire: Option<v1::Limits>) -> Result<HostLimits, String> {
     Ok(limits)
 }
 
-/// The message of these limits.
+/// Converts limits to their wire form.
 #[must_use]
 pub fn to_wire(limits: &HostLimits) -> v1::Limits {
     let HostLimits {

@@ -1,4 +1,4 @@
-//! Who a certificate says its holder is: `holdfast://<cluster>/<role>/<name>/<incarnation>`.
+//! The identity in a certificate: `holdfast://<cluster>/<role>/<name>/<incarnation>`.
 
 use crate::error::{NetError, Result};
 use holdfast_core::{ClusterId, Name};
@@ -10,7 +10,7 @@ pub const CONTROLLER_DNS_NAME: &str = "controller.holdfast.internal";
 
 const SCHEME: &str = "holdfast://";
 
-/// What the holder of a certificate may be.
+/// The role of a certificate's holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     /// A person or automation that operates the cluster.
@@ -57,30 +57,30 @@ impl FromStr for Role {
     }
 }
 
-/// A verified or claimed identity; shown as its URI.
+/// A verified or claimed identity. It is displayed as its URI.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Identity {
-    /// The cluster that it belongs to.
+    /// The cluster that the holder belongs to.
     pub cluster: ClusterId,
-    /// What it may be.
+    /// The holder's role.
     pub role: Role,
-    /// Its name within the role.
+    /// The holder's name within the role.
     pub name: Name,
-    /// Counts how often the name was given out; older ones are refused.
+    /// Counts how often the name has been assigned. Older incarnations are refused.
     pub incarnation: u32,
 }
 
 impl Identity {
-    /// `role/name`, as audit records show who acted.
+    /// `role/name`, which identifies the actor in audit records.
     #[must_use]
     pub fn actor(&self) -> String {
         format!("{}/{}", self.role, self.name)
     }
 
-    /// Reads the identity out of a certificate. Says nothing about whether the certificate is to be trusted.
+    /// Extracts the identity from a certificate, without verifying the certificate.
     ///
     /// # Errors
-    /// `Untrusted` when the certificate is malformed or does not hold exactly one identity.
+    /// `Untrusted` if the certificate is malformed or does not contain exactly one identity.
     pub fn from_certificate(der: &[u8]) -> Result<Self> {
         let malformed = |e: &dyn fmt::Display| NetError::Untrusted(format!("read a certificate: {e}"));
         let (_, certificate) = parse_x509_certificate(der).map_err(|e| malformed(&e))?;
@@ -138,7 +138,7 @@ impl FromStr for Identity {
             name: name.parse().map_err(|_| bad())?,
             incarnation: incarnation.parse().map_err(|_| bad())?,
         };
-        // One spelling per identity: "+1", "01" or a lower-case cluster would slip past comparisons of text.
+        // Accept only the canonical spelling: "+1", "01" or a lower-case cluster ID would evade textual comparisons.
         if identity.to_string() == text {
             Ok(identity)
         } else {

@@ -1,4 +1,4 @@
-//! Keys of people and programs: Ed25519 signing keys, age sealing keys, TLS keys. Secrets never show in Debug.
+//! Key types: Ed25519 signing keys, age sealing keys and TLS keys. Their `Debug` output never shows secrets.
 
 use crate::error::{NetError, Result};
 use age::secrecy::ExposeSecret;
@@ -13,27 +13,27 @@ use zeroize::Zeroizing;
 /// Length of an Ed25519 signature in bytes.
 pub const SIGNATURE_LEN: usize = 64;
 
-/// An Ed25519 key that signs: an admin's (key objects) or an agent's (roots).
+/// An Ed25519 signing key. Administrators sign key objects, and agents sign root objects.
 pub struct SigningKey {
     pair: Ed25519KeyPair,
     seed: Zeroizing<[u8; 32]>,
 }
 
 impl SigningKey {
-    /// A fresh key.
+    /// Generates a random key.
     ///
     /// # Errors
-    /// `Internal` when the system gives no randomness.
+    /// `Internal` if the system's random source fails.
     pub fn generate() -> Result<Self> {
         let mut seed = Zeroizing::new([0; 32]);
         getrandom::fill(&mut seed[..]).map_err(NetError::internal("generate random bytes"))?;
         Self::from_seed(&seed)
     }
 
-    /// The key of a 32-byte seed.
+    /// Derives the key from a 32-byte seed.
     ///
     /// # Errors
-    /// `Invalid` when the library refuses the seed.
+    /// `Invalid` if the library refuses the seed.
     pub fn from_seed(seed: &[u8; 32]) -> Result<Self> {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed)
             .map_err(|_| NetError::Invalid("not an Ed25519 private key".into()))?;
@@ -43,16 +43,16 @@ impl SigningKey {
         })
     }
 
-    /// The seed: all of the secret.
+    /// The seed, which is the entire secret.
     #[must_use]
     pub fn seed(&self) -> &Zeroizing<[u8; 32]> {
         &self.seed
     }
 
-    /// Reads a PKCS#8 document (DER).
+    /// Parses a PKCS#8 document (DER).
     ///
     /// # Errors
-    /// `Invalid` when it is not an Ed25519 key in PKCS#8.
+    /// `Invalid` if it is not an Ed25519 key in PKCS#8.
     pub fn from_pkcs8(der: &[u8]) -> Result<Self> {
         let bad = || NetError::Invalid("not an Ed25519 private key in PKCS#8".into());
         let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map_err(|_| bad())?;
@@ -73,7 +73,7 @@ impl SigningKey {
         Ok(Zeroizing::new(document.as_ref().to_vec()))
     }
 
-    /// The public half.
+    /// The public key.
     #[must_use]
     pub fn public(&self) -> PublicKey {
         let mut bytes = [0; 32];
@@ -101,7 +101,7 @@ impl fmt::Debug for SigningKey {
 pub struct PublicKey(pub [u8; 32]);
 
 impl PublicKey {
-    /// Whether this key's owner signed the message.
+    /// Whether `signature` is a valid signature of `message` by this key.
     #[must_use]
     pub fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, &self.0)
@@ -132,12 +132,12 @@ impl FromStr for PublicKey {
     }
 }
 
-/// An age X25519 identity: opens what was sealed to its recipient.
+/// An age X25519 identity, which decrypts data sealed to its recipient.
 #[derive(Clone)]
 pub struct SealingKey(age::x25519::Identity);
 
 impl SealingKey {
-    /// A fresh key.
+    /// Generates a random key.
     #[must_use]
     pub fn generate() -> Self {
         Self(age::x25519::Identity::generate())
@@ -149,7 +149,7 @@ impl SealingKey {
         Zeroizing::new(self.0.to_string().expose_secret().to_owned())
     }
 
-    /// The public half.
+    /// The public key.
     #[must_use]
     pub fn recipient(&self) -> SealingRecipient {
         SealingRecipient(self.0.to_public())
@@ -163,7 +163,7 @@ impl SealingKey {
 impl FromStr for SealingKey {
     type Err = NetError;
     fn from_str(text: &str) -> Result<Self> {
-        // The library's message could quote the secret.
+        // Drop the library's message, which could quote the secret.
         text.trim().parse().map(Self).map_err(|_: &str| {
             NetError::Invalid("not an age identity: it must start with AGE-SECRET-KEY-1".into())
         })
@@ -176,7 +176,7 @@ impl fmt::Debug for SealingKey {
     }
 }
 
-/// An age X25519 recipient (`age1…`): whom something is sealed to.
+/// An age X25519 recipient (`age1…`): the public key that data is sealed to.
 #[derive(Clone)]
 pub struct SealingRecipient(age::x25519::Recipient);
 
@@ -213,20 +213,20 @@ impl fmt::Debug for SealingRecipient {
 pub struct TlsKey(Zeroizing<Vec<u8>>);
 
 impl TlsKey {
-    /// A fresh key.
+    /// Generates a random key.
     ///
     /// # Errors
-    /// `Internal` when the library cannot make one.
+    /// `Internal` if key generation fails.
     pub fn generate() -> Result<Self> {
         let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
             .map_err(NetError::internal("generate a TLS key"))?;
         Ok(Self(Zeroizing::new(pair.serialize_der())))
     }
 
-    /// Reads a PKCS#8 document (DER).
+    /// Parses a PKCS#8 document (DER).
     ///
     /// # Errors
-    /// `Invalid` when it is not a key that TLS can use here.
+    /// `Invalid` if it is not an ECDSA P-256 key.
     pub fn from_pkcs8(der: &[u8]) -> Result<Self> {
         let key = Self(Zeroizing::new(der.to_vec()));
         key.pair()?;
@@ -239,10 +239,10 @@ impl TlsKey {
         &self.0
     }
 
-    /// A request (PKCS#10, DER) for a certificate over this key. It names nobody: the controller decides all names.
+    /// A certificate request (PKCS#10, DER) for this key. It contains no names, because the controller assigns them.
     ///
     /// # Errors
-    /// `Internal` when the library cannot make one.
+    /// `Internal` if the library cannot create it.
     pub fn certificate_request(&self) -> Result<Vec<u8>> {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();

@@ -1,5 +1,5 @@
-//! Everything between the wire and the domain: identities and certificates, join tokens and sealed keys,
-//! mutually authenticated servers and clients, traces, logs, metrics and orderly shutdown.
+//! Networking and security shared by all programs: identities and certificates, join tokens and sealed keys, mutually
+//! authenticated servers and clients, traces, logs, metrics and orderly shutdown.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

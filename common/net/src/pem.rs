@@ -1,11 +1,11 @@
-//! The text form of keys and certificates on disk, so that openssl and people can look at them.
+//! PEM encoding of keys and certificates on disk, so that they can be inspected with openssl.
 
 use crate::error::{NetError, Result};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, pem::PemObject as _};
 use zeroize::Zeroizing;
 
-/// Most certificates of one chain: leaf, issuing CA, root, and one to spare.
+/// Maximum number of certificates in a chain: leaf, issuing CA, root, and one spare.
 const CHAIN_MAX: usize = 4;
 
 /// Encodes one document under the given label.
@@ -36,10 +36,10 @@ pub fn encode_key(pkcs8: &[u8]) -> Zeroizing<String> {
     encode("PRIVATE KEY", pkcs8)
 }
 
-/// All certificates of a text, in order; other documents are passed over.
+/// Parses all certificates in a text, in order. Other PEM documents are skipped.
 ///
 /// # Errors
-/// `Invalid` when there is none, or too many, or one is malformed.
+/// `Invalid` if there are none or too many, or one is malformed.
 pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>> {
     let found: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes())
         .take(CHAIN_MAX + 1)
@@ -53,10 +53,10 @@ pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>> {
     Ok(found)
 }
 
-/// The first PKCS#8 private key of a text.
+/// Parses the first PKCS#8 private key in a text.
 ///
 /// # Errors
-/// `Invalid` when there is none.
+/// `Invalid` if there is none.
 pub fn private_key(text: &str) -> Result<Zeroizing<Vec<u8>>> {
     let key = PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes())
         .map_err(|_| NetError::Invalid("no PKCS#8 private key in PEM".into()))?;

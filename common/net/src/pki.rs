@@ -1,7 +1,7 @@
-//! The cluster's certificates: an offline root, an issuing CA of the controllers, and leaves.
+//! The cluster's certificates: an offline root CA, the controllers' issuing CA, and leaf certificates.
 //!
-//! Only the root makes admins. A leaf that says `admin` and chains through an intermediate is refused by
-//! [`verify`], so whoever captures the issuing CA can impersonate agents and controllers but not operators.
+//! Only the root issues admin certificates. [`verify`] rejects an `admin` leaf that chains through an intermediate, so
+//! an attacker who captures the issuing CA can impersonate agents and controllers but not operators.
 
 mod ca;
 mod host_names;

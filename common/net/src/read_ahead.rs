@@ -1,5 +1,5 @@
-//! Reads from a socket in large pieces. rustls asks for 4 KiB at a time: as many calls of the kernel would take
-//! longer than the decryption of what they bring.
+//! Buffers socket reads. rustls reads 4 KiB at a time, and that many system calls would take longer than decrypting the
+//! data.
 
 use bytes::{Buf as _, BytesMut};
 use holdfast_core::limits::UNSENT_MAX;
@@ -15,11 +15,11 @@ use tokio::{
 };
 use tokio_util::io::poll_read_buf;
 
-/// Most bytes that are read at once.
+/// Maximum number of bytes per read from the socket.
 const AHEAD: usize = 128 * 1024;
 
-/// A socket with what was read ahead of it. Only while there is something does it hold a buffer: a controller has
-/// thousands of connections, most of them silent.
+/// A socket with a read buffer. The buffer is freed when no data is available, because a controller has thousands of
+/// mostly idle connections.
 #[derive(Debug)]
 pub(crate) struct ReadAhead<S> {
     socket: S,
@@ -36,7 +36,7 @@ impl<S> ReadAhead<S> {
 }
 
 impl ReadAhead<TcpStream> {
-    /// A socket on which nothing waits for more to send, and little waits unsent.
+    /// Wraps a socket, disables Nagle's algorithm and limits the unsent data in the kernel.
     pub(crate) fn of(socket: TcpStream) -> io::Result<Self> {
         socket.set_nodelay(true)?;
         if let Err(error) = SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_MAX) {
@@ -133,18 +133,18 @@ mod tests {
     #[test]
     fn many_small_reads_are_one_of_the_socket_and_silence_holds_nothing() {
         run(async {
-            let (mut here, there) = tokio::io::duplex(AHEAD);
-            let mut reading = ReadAhead::new(there);
-            here.write_all(&[7; 10_000]).await.unwrap();
+            let (mut local, remote) = tokio::io::duplex(AHEAD);
+            let mut reader = ReadAhead::new(remote);
+            local.write_all(&[7; 10_000]).await.unwrap();
             let mut piece = [0; 4096];
-            assert_eq!(reading.read(&mut piece).await.unwrap(), 4096);
-            assert_eq!(reading.ahead.len(), 10_000 - 4096);
-            reading.read_exact(&mut [0; 10_000 - 4096]).await.unwrap();
-            let silence = futures::poll!(std::pin::pin!(reading.read(&mut piece)));
-            assert!(silence.is_pending());
-            assert_eq!(reading.ahead.capacity(), 0);
-            here.write_all(b"again").await.unwrap();
-            assert_eq!(reading.read(&mut piece).await.unwrap(), 5);
+            assert_eq!(reader.read(&mut piece).await.unwrap(), 4096);
+            assert_eq!(reader.ahead.len(), 10_000 - 4096);
+            reader.read_exact(&mut [0; 10_000 - 4096]).await.unwrap();
+            let idle_read = futures::poll!(std::pin::pin!(reader.read(&mut piece)));
+            assert!(idle_read.is_pending());
+            assert_eq!(reader.ahead.capacity(), 0);
+            local.write_all(b"again").await.unwrap();
+            assert_eq!(reader.read(&mut piece).await.unwrap(), 5);
         });
     }
 }

@@ -51,7 +51,7 @@ pub async fn origin(socket: &mut TcpStream) -> io::Result<Origin> {
 /// Confirms to a relaying member that this controller serves the connection.
 ///
 /// # Errors
-/// Those of the socket.
+/// If writing to the socket fails.
 pub async fn accept(socket: &mut TcpStream) -> io::Result<()> {
     socket.write_u8(RELAY_MARKER).await
 }
@@ -72,7 +72,7 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
 /// Copies both directions until either side closes.
 ///
 /// # Errors
-/// Those of the sockets.
+/// Any I/O error on either socket.
 pub async fn forward(mut client: TcpStream, mut leader: TcpStream) -> io::Result<()> {
     // Keepalive pings queue behind whatever the relay buffers, which matters on a slow client link.
     for socket in [&client, &leader] {

@@ -1,4 +1,4 @@
-//! Retries: how long to wait between attempts, and when to stop. One policy for everything that talks to controllers.
+//! The retry policy for all calls to controllers: how long to wait between attempts, and when to give up.
 
 use crate::status::Fault;
 use holdfast_core::limits::{RECONNECT_PAUSE, REFUSAL_MAX};
@@ -8,10 +8,10 @@ use tokio::time::Instant;
 /// How long a short call is retried so that it survives a change of leader.
 const FAILOVER_MAX: Duration = Duration::from_secs(15);
 
-/// Repeats an idempotent call for as long as a change of leader may take.
+/// Retries an idempotent call for as long as a change of leader may take.
 ///
 /// # Errors
-/// The last attempt's.
+/// The error of the last attempt.
 pub async fn across_failover<T, F>(mut call: impl FnMut() -> F) -> Result<T, Fault>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -34,12 +34,12 @@ pub struct Backoff {
     next: Duration,
     longest: Duration,
     deadline: Instant,
-    /// Since when controllers answer that they cannot do it.
+    /// When the controllers began to answer with errors, as opposed to being unreachable.
     refused_at: Option<Instant>,
 }
 
 impl Backoff {
-    /// Attempts begin within that time from now.
+    /// Creates a backoff whose attempts all start within `time` from now.
     #[must_use]
     pub fn within(time: Duration) -> Self {
         Self {
@@ -50,14 +50,14 @@ impl Backoff {
         }
     }
 
-    /// Never waits longer than that between attempts.
+    /// Limits the pause between attempts to `longest`.
     #[must_use]
     pub fn at_most(mut self, longest: Duration) -> Self {
         self.longest = longest;
         self
     }
 
-    /// Waits for the next attempt; false once there is no more time for one.
+    /// Sleeps until the next attempt. Returns false once the deadline has passed.
     pub async fn pause(&mut self) -> bool {
         let Some(pause) = self.next_pause(Instant::now()) else {
             return false;
@@ -66,11 +66,14 @@ impl Backoff {
         true
     }
 
-    /// Waits before a call is made again after that fault; false when that would not help, or there is no more time for it.
+    /// Sleeps before retrying a call that failed with `fault`. Returns false if a retry would not help or no time is
+    /// left.
     pub async fn retry_after(&mut self, fault: &Fault) -> bool {
         fault.kind.is_transient() && self.may_retry(fault.is_answer, Instant::now()) && self.pause().await
     }
 
+    /// Limits retries to `REFUSAL_MAX` while the controllers answer with errors. This limit does not apply while they
+    /// are unreachable.
     fn may_retry(&mut self, is_answer: bool, now: Instant) -> bool {
         if !is_answer {
             self.refused_at = None;
@@ -80,7 +83,8 @@ impl Backoff {
         now.duration_since(refused_at) < REFUSAL_MAX
     }
 
-    /// The time to wait before the next attempt, for callers that wait by themselves; none once there is no more time.
+    /// Returns the pause before the next attempt, for callers that do their own sleeping, or `None` once the deadline
+    /// has passed.
     pub fn next_pause(&mut self, now: Instant) -> Option<Duration> {
         let left = self
             .deadline
@@ -92,11 +96,11 @@ impl Backoff {
     }
 }
 
-/// Between three quarters and all of it: a fleet that lost its controller does not come back in one moment.
+/// Returns 75% to 100% of `pause` at random, so that agents that lost their controller do not all reconnect at once.
 #[must_use]
 pub fn jittered(pause: Duration) -> Duration {
     let mut byte = [128];
-    // Without random numbers all wait alike.
+    // If no random numbers are available, the fixed default is used.
     let _ = getrandom::fill(&mut byte);
     pause - pause * u32::from(byte[0]) / 1024
 }

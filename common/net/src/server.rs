@@ -1,5 +1,7 @@
-//! The server side of the wire: an accept loop of our own, so that certificates can be replaced and peers cut
-//! off while it runs. TLS 1.3 and HTTP/2 only; a client without a certificate can call nothing but `Join`.
+//! The gRPC server. It has its own accept loop, so that certificates can be replaced and peers disconnected while it
+//! runs.
+//!
+//! Only TLS 1.3 and HTTP/2 are supported. A client without a certificate can call only `Join`.
 
 mod anonymous_slots;
 mod connection;
@@ -50,12 +52,12 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Pause before each new connection while all handshake slots are taken, so that a reconnecting fleet does not evict its own handshakes.
 const HANDSHAKE_PACE: Duration = Duration::from_millis(4);
 
-/// What a server shows and whom it trusts.
+/// A server's TLS identity and trust anchor.
 #[derive(Debug, Clone)]
 pub struct ServerTls {
-    /// Its own chain (leaf, issuing CA, root) and key; the leaf must be a controller's.
+    /// The server's chain (leaf, issuing CA, root) and key. The leaf must be a controller certificate.
     pub identity: TlsIdentity,
-    /// The root that clients' certificates must lead to.
+    /// The root to which client certificates must chain.
     pub root: CertificateDer<'static>,
 }
 
@@ -64,10 +66,10 @@ pub struct ServerTls {
 pub struct PeerIdentity(pub Option<Arc<Identity>>);
 
 impl PeerIdentity {
-    /// The identity behind a request.
+    /// Returns the verified identity of a request's sender.
     ///
     /// # Errors
-    /// An `Unauthenticated` status when the peer showed none.
+    /// An `Unauthenticated` status if the peer presented no certificate.
     pub fn of<T>(request: &tonic::Request<T>) -> Result<Arc<Identity>, tonic::Status> {
         request
             .extensions()
@@ -81,7 +83,7 @@ impl PeerIdentity {
 #[derive(Debug, Clone, Copy)]
 pub struct PeerAddress(pub SocketAddr);
 
-/// A bound server that does not accept yet.
+/// A server that is bound to its address but does not accept connections yet.
 pub struct Server {
     listener: TcpListener,
     acceptor: Acceptor,
@@ -97,7 +99,7 @@ pub struct Acceptor {
 /// Connection timing that differs between a single controller and a cluster member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Silence after which a client is pinged.
+    /// Idle time after which a client is pinged.
     pub ping_interval: Duration,
     /// Time for running requests to finish at shutdown.
     pub shutdown_grace: Duration,
@@ -105,14 +107,14 @@ pub struct Timing {
 
 /// State of a server that its connections and handles share.
 struct Shared {
-    /// Calls between members are too frequent to be traced.
+    /// Whether calls get trace spans. Calls between members are too frequent to be traced.
     is_traced: bool,
     timing: Mutex<Timing>,
     cluster: ClusterId,
     authorizer: Arc<dyn Authorizer>,
     certificate: Arc<Certificate>,
     next_id: AtomicU64,
-    /// Both maps are behind short, synchronous sections; neither lock is held across an await.
+    /// Pending handshakes by connection ID. Neither this lock nor that of `connections` is held across an await.
     handshakes: Mutex<BTreeMap<u64, CancellationToken>>,
     connections: Mutex<BTreeMap<u64, Live>>,
     strangers: Arc<anonymous_slots::Strangers>,
@@ -123,7 +125,7 @@ struct Live {
     cut: CancellationToken,
 }
 
-/// Steers a running server.
+/// Controls a running server.
 #[derive(Clone)]
 pub struct ServerHandle(Arc<Shared>);
 
@@ -133,7 +135,7 @@ impl ServerHandle {
         std::mem::replace(&mut *self.0.timing.lock(), timing) != timing
     }
 
-    /// Cuts every live connection whose identity matches, requests and streams included; tells how many.
+    /// Closes every connection whose identity matches, aborting its requests and streams. Returns how many were closed.
     pub fn cut(&self, matches: impl Fn(&Identity) -> bool) -> usize {
         let mut count = 0;
         for live in self.0.connections.lock().values() {
@@ -145,20 +147,20 @@ impl ServerHandle {
         count
     }
 
-    /// Cuts every live connection that the authorizer no longer allows; tells how many.
+    /// Closes every connection that the authorizer no longer allows. Returns how many were closed.
     pub fn cut_revoked(&self) -> usize {
         self.cut(|identity| self.0.authorizer.check(identity).is_err())
     }
 
-    /// Like [`Self::cut_revoked`], but checks only users, whose access also ends without a change to the catalog.
+    /// Like [`Self::cut_revoked`], but checks only users, whose access can expire without a change to the catalog.
     pub fn cut_expired_users(&self) -> usize {
         self.cut(|identity| identity.role == Role::User && self.0.authorizer.check(identity).is_err())
     }
 
-    /// Shows a new certificate from the next handshake on.
+    /// Replaces the server's certificate for subsequent handshakes.
     ///
     /// # Errors
-    /// `Invalid` when it is not a controller's certificate of this cluster.
+    /// `Invalid` if it is not a controller certificate of this cluster.
     pub fn replace_certificate(&self, identity: &TlsIdentity) -> Result<()> {
         self.0.certificate.replace(identity, self.0.cluster)
     }
@@ -191,7 +193,7 @@ impl Server {
     /// Binds an address (`host:port`).
     ///
     /// # Errors
-    /// `Io` when the address is taken or not ours; `Invalid` when the certificates do not fit.
+    /// `Io` if the address is in use or not local; `Invalid` if the certificates are unusable.
     pub async fn bind(listen: &str, tls: &ServerTls, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
         Ok(Self {
             acceptor: Acceptor::new(tls, authorizer)?,
@@ -199,10 +201,10 @@ impl Server {
         })
     }
 
-    /// The bound address, with the real port when port 0 was asked for.
+    /// The bound address, with the real port if port 0 was requested.
     ///
     /// # Errors
-    /// `Io` when the system does not know.
+    /// `Io` if the system call fails.
     pub fn local_addr(&self) -> Result<SocketAddr> {
         self.listener
             .local_addr()
@@ -215,8 +217,8 @@ impl Server {
         self.acceptor.handle()
     }
 
-    /// Accepts and serves until told to stop; then refuses new requests, gives running ones
-    /// `limits::SHUTDOWN_GRACE`, and cuts the rest. Streams that never end should watch the same token.
+    /// Accepts and serves connections until `shutdown` is cancelled. Then refuses new requests, gives running ones
+    /// `limits::SHUTDOWN_GRACE` to finish, and aborts the rest. Endless streams should watch the same token.
     pub async fn serve(self, routes: Routes, shutdown: CancellationToken) {
         let listener = Arc::new(self.listener);
         let next = move || {
@@ -255,19 +257,19 @@ pub async fn accept(listener: &TcpListener) -> TcpStream {
 }
 
 impl Acceptor {
-    /// For agents and operators.
+    /// Creates an acceptor for agents and operators.
     ///
     /// # Errors
-    /// `Invalid` when the certificates do not fit.
+    /// `Invalid` if the certificates are unusable.
     pub fn new(tls: &ServerTls, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
-        let rule = ClientRule::new(&tls.root, tls.identity.identity().cluster)?;
-        Self::with_rule(&tls.identity, rule, authorizer, true)
+        let verifier = ClientRule::new(&tls.root, tls.identity.identity().cluster)?;
+        Self::with_rule(&tls.identity, verifier, authorizer, true)
     }
 
-    /// For other members, whose peer keys the authorizer knows.
+    /// Creates an acceptor for other members, whose peer keys the authorizer knows.
     ///
     /// # Errors
-    /// `Invalid` when the key cannot be used.
+    /// `Invalid` if the key cannot be used.
     pub fn for_peers(own: &TlsIdentity, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
         Self::with_rule(
             own,
@@ -279,7 +281,7 @@ impl Acceptor {
 
     fn with_rule(
         own: &TlsIdentity,
-        rule: Arc<dyn ClientCertVerifier>,
+        verifier: Arc<dyn ClientCertVerifier>,
         authorizer: Arc<dyn Authorizer>,
         is_traced: bool,
     ) -> Result<Self> {
@@ -288,7 +290,7 @@ impl Acceptor {
         let mut config = ServerConfig::builder_with_details(provider(), time())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(NetError::internal("prepare TLS 1.3"))?
-            .with_client_cert_verifier(rule)
+            .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::clone(&certificate) as _);
         config.alpn_protocols = vec![b"h2".to_vec()];
         // A resumed session would skip the check of the client's certificate, and with it revocation.
@@ -334,7 +336,7 @@ impl Acceptor {
         let routes = routes.prepare();
         let slots = Arc::new(Semaphore::new(limits::CONNECTIONS_MAX));
         let tasks = TaskTracker::new();
-        let cut_all = CancellationToken::new();
+        let abort_all = CancellationToken::new();
         loop {
             if shared.handshakes.lock().len() >= limits::HANDSHAKES_MAX {
                 tokio::time::sleep(HANDSHAKE_PACE).await;
@@ -353,12 +355,12 @@ impl Acceptor {
                 shared: Arc::clone(&shared),
                 routes: routes.clone(),
                 shutdown: shutdown.clone(),
-                cut: cut_all.child_token(),
+                cut: abort_all.child_token(),
             };
             let acceptor = acceptor.clone();
-            let given_up = task.take_handshake_slot();
+            let handshake_cancel = task.take_handshake_slot();
             tasks.spawn(async move {
-                task.run(socket, acceptor, given_up).await;
+                task.run(socket, acceptor, handshake_cancel).await;
                 drop(slot);
             });
         }
@@ -366,13 +368,13 @@ impl Acceptor {
         let grace = shared.timing.lock().shutdown_grace;
         tasks.close();
         if tokio::time::timeout(grace, tasks.wait()).await.is_err() {
-            cut_all.cancel();
+            abort_all.cancel();
             tasks.wait().await;
         }
     }
 }
 
-/// The certificate that is shown now.
+/// The certificate that the server currently presents.
 struct Certificate(RwLock<Arc<CertifiedKey>>);
 
 impl Certificate {
@@ -396,10 +398,10 @@ impl ResolvesServerCert for Certificate {
 }
 
 fn certified(identity: &TlsIdentity, cluster: ClusterId) -> Result<Arc<CertifiedKey>> {
-    let who = identity.identity();
-    if who.role != Role::Controller || who.cluster != cluster {
+    let subject = identity.identity();
+    if subject.role != Role::Controller || subject.cluster != cluster {
         return Err(NetError::Invalid(format!(
-            "{who} cannot serve: this is not a controller certificate"
+            "{subject} cannot serve: this is not a controller certificate"
         )));
     }
     crate::client::certified_key(identity)

@@ -1,4 +1,4 @@
-//! Errors on the wire: one mapping between kinds and gRPC statuses, both ways.
+//! Converts between Holdfast errors and gRPC statuses, in both directions.
 
 use holdfast_core::{ErrorKind, HasKind};
 use std::{error::Error, fmt};
@@ -7,19 +7,19 @@ use tonic::{Code, Status, metadata::MetadataValue};
 const KIND_KEY: &str = "holdfast-kind";
 /// Binary, because a hint may hold any text.
 const HINT_KEY: &str = "holdfast-hint-bin";
-/// Longest message or hint that is sent: statuses travel in headers, which are bounded.
+/// Maximum length of a message or hint. Statuses are sent in headers, whose size is limited.
 const TEXT_MAX: usize = 2 * 1024;
 
-/// An error that came over the wire, or is about to go: what kind, what it says, what to do next.
+/// An error that was received or will be sent over gRPC: its kind, its message and an optional hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// The kind.
+    /// The error's category.
     pub kind: ErrorKind,
     /// What failed and why.
     pub message: String,
     /// The next thing to try.
     pub hint: Option<String>,
-    /// A controller said so; otherwise the connection failed.
+    /// True if a controller sent this error, false if it arose locally, such as from a failed connection.
     pub is_answer: bool,
 }
 
@@ -35,7 +35,7 @@ impl Fault {
         }
     }
 
-    /// Adds what to do next.
+    /// Adds a hint on what to do next.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
@@ -84,13 +84,13 @@ impl From<crate::NetError> for Fault {
     }
 }
 
-/// The status that carries an error to the other side.
+/// Converts an error to a gRPC status.
 #[must_use]
 pub fn to_status<E: HasKind>(error: &E) -> Status {
     to_status_with(error.kind(), &error.to_string(), error.hint().as_deref())
 }
 
-/// The status that carries a kind, a message and what to do next.
+/// Builds a gRPC status from a kind, a message and an optional hint.
 #[must_use]
 pub fn to_status_with(kind: ErrorKind, message: &str, hint: Option<&str>) -> Status {
     let mut status = Status::new(Code::from_i32(kind.grpc_code()), cut(message));
@@ -105,7 +105,7 @@ pub fn to_status_with(kind: ErrorKind, message: &str, hint: Option<&str>) -> Sta
     status
 }
 
-/// What a status says, whoever sent it.
+/// Converts any status to a fault, whether it came from a controller or from the transport.
 #[must_use]
 pub fn from_status(status: &Status) -> Fault {
     let metadata = status.metadata();
@@ -119,7 +119,7 @@ pub fn from_status(status: &Status) -> Fault {
         .and_then(|bytes| String::from_utf8(bytes.to_vec()).ok());
     let kind = kind.unwrap_or_else(|| match status.code() {
         _ if is_revoked(status) => ErrorKind::Denied,
-        // Made by the transport on our own side: the connection broke or was cut under the call.
+        // The local transport created this status: the connection broke or was closed during the call.
         Code::Unknown | Code::Internal | Code::Cancelled if status.source().is_some() => {
             ErrorKind::Unavailable
         }
@@ -145,22 +145,23 @@ pub fn from_status(status: &Status) -> Fault {
     }
 }
 
-/// Whether the server said that our certificate counts no more. It says so after the handshake, and only the text of that
-/// survives the layers between.
+/// Whether the server rejected our certificate as revoked. The TLS alert arrives after the handshake, and only its text
+/// survives the intermediate layers.
 fn is_revoked(status: &Status) -> bool {
     status
         .source()
         .is_some_and(|source| error_chain(source).contains("CertificateRevoked"))
 }
 
-/// What helps with a status that no controller made, but the transport.
+/// Returns a hint for a status that came from the transport and not from a controller.
 fn own_hint(status: &Status, message: &str) -> Option<String> {
-    let is_ours = status.metadata().contains_key(KIND_KEY);
+    let is_from_controller = status.metadata().contains_key(KIND_KEY);
     Some(match status.code() {
-        _ if is_ours => return None,
+        _ if is_from_controller => return None,
         Code::Unimplemented => "the peer does not support this call: upgrade the older of the two programs",
         _ if status.source().is_none() => return None,
-        // The server refuses a client's certificate after the handshake; only the text of that survives the layers between.
+        // The server rejects a client certificate after the handshake. Only the alert's text survives the intermediate
+        // layers.
         _ if message.contains("CertificateExpired") => {
             "the controller considers this certificate expired or not yet valid: compare `date -u` on both \
              hosts. If the clocks agree, renew an admin certificate with `holdfastctl admin renew --kit FILE`, \
@@ -171,7 +172,7 @@ fn own_hint(status: &Status, message: &str) -> Option<String> {
              directory away and join with a new token: holdfastctl token create NAME (with --replace if the name \
              is in use)"
         }
-        // That text is lost where the connection ends first.
+        // The alert's text is lost if the connection closes first.
         _ => {
             "check that the controller is running; on its host: systemctl status holdfast-controller. If it is, \
              compare `date -u` on both hosts"
@@ -180,7 +181,7 @@ fn own_hint(status: &Status, message: &str) -> Option<String> {
     .into())
 }
 
-/// An error with all its causes on one line, without repeating what the outer text says already.
+/// Formats an error and its causes on one line, omitting causes that the text already contains.
 #[must_use]
 pub fn error_chain(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();

@@ -1,4 +1,4 @@
-//! Spans arrive at a real OTLP receiver, and the last of them before the program ends.
+//! Tests that spans reach a real OTLP receiver, including those still buffered at shutdown.
 
 #![allow(
     clippy::unwrap_used,
@@ -50,7 +50,7 @@ async fn spans_are_exported_under_the_services_name() {
     tracing::info_span!(target: "holdfast", "backup", source = "web1/uploads").in_scope(|| {
         tracing::info_span!(target: "holdfast", "upload").in_scope(|| tracing::info!("a pack"));
     });
-    // The batch is not due yet: shutting down sends it.
+    // The batch is not due yet, so it is the shutdown that sends it.
     guard.shutdown().await;
 
     let mut names = Vec::new();

@@ -1,4 +1,4 @@
-//! Where controllers may be: a list that connections share, and that may change while they are open.
+//! The list of controller addresses, which connections share and which may change while they are open.
 
 use super::NewestGeneration;
 use crate::{
@@ -8,22 +8,24 @@ use crate::{
 use parking_lot::RwLock;
 use std::sync::Arc;
 
-/// Most addresses that are tried.
+/// Maximum number of addresses that are tried.
 pub const ADDRESSES_MAX: usize = 32;
 
-/// Addresses of the controllers. Clones share them: a connection that has to be made anew tries those of that moment.
+/// The controllers' addresses. Clones share the list, so a reconnect uses the current addresses.
 #[derive(Clone, Debug)]
 pub struct Addresses(Arc<RwLock<Known>>, Arc<NewestGeneration>);
 
 #[derive(Debug)]
 struct Known {
-    /// With ports, the one that last answered first.
+    /// The addresses with ports. The one that answered last comes first.
     all: Vec<String>,
 }
 
 impl Addresses {
+    /// Validates the addresses and adds default ports.
+    ///
     /// # Errors
-    /// `Invalid` for none, too many, and what is no address.
+    /// `Invalid` if the list is empty, is too long or contains a malformed address.
     pub fn new(addresses: &[String]) -> Result<Self> {
         let all = checked(addresses)?;
         Ok(Self(Arc::new(RwLock::new(Known { all })), Arc::default()))
@@ -37,29 +39,29 @@ impl Addresses {
         Ok(Self(Self::new(&[address.to_owned()])?.0, Arc::clone(&self.1)))
     }
 
-    /// The newest generation that has answered at any of them.
+    /// The newest cluster generation that has answered at any of the addresses.
     #[must_use]
     pub fn generation(&self) -> &NewestGeneration {
         &self.1
     }
 
-    /// Other addresses from the next dial on.
+    /// Replaces the addresses from the next dial on.
     ///
     /// # Errors
-    /// As [`Self::new`]; the old ones stay then.
+    /// As [`Self::new`]. The old addresses are then retained.
     pub fn replace(&self, addresses: &[String]) -> Result<()> {
         let all = checked(addresses)?;
         self.0.write().all = all;
         Ok(())
     }
 
-    /// In the order in which they are tried.
+    /// The addresses in the order in which they are tried.
     #[must_use]
     pub fn in_order(&self) -> Vec<String> {
         self.0.read().all.clone()
     }
 
-    /// That one is tried first from now on.
+    /// Moves an address that answered to the front.
     pub(super) fn answered(&self, address: &str) {
         if self.0.read().all.first().is_some_and(|first| first == address) {
             return;
@@ -80,13 +82,14 @@ fn checked(addresses: &[String]) -> Result<Vec<String>> {
     addresses.iter().map(|address| with_port(address)).collect()
 }
 
-/// The addresses that are told now, then those that were known before: a move may be undone, and an address that does not answer
-/// costs nothing beside one that does. None when that is what is known already.
+/// Merges newly reported addresses with the known ones, reported ones first. Old addresses are kept because a move may
+/// be undone, and an unreachable address costs nothing while another one answers. Returns `None` if the list would not
+/// change.
 #[must_use]
-pub fn merged(told: &[String], known: &[String], max: usize) -> Option<Vec<String>> {
+pub fn merged(reported: &[String], known: &[String], max: usize) -> Option<Vec<String>> {
     let mut all: Vec<String> = Vec::new();
-    for address in told.iter().chain(known) {
-        // What is no address was told by a newer version, or is a mistake that must not cost the good ones.
+    for address in reported.iter().chain(known) {
+        // Skip a malformed address: it comes from a newer version, or is a mistake that must not invalidate the others.
         if let Ok(address) = with_port(address)
             && !all.contains(&address)
             && all.len() < max
@@ -97,7 +100,7 @@ pub fn merged(told: &[String], known: &[String], max: usize) -> Option<Vec<Strin
     (!all.is_empty() && all != known).then_some(all)
 }
 
-/// What names the controllers: a fixed list, or one that is shared.
+/// A source of controller addresses: a fixed list, or a shared one.
 pub trait ControllerAddresses {
     /// The addresses to dial.
     ///

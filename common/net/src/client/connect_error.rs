@@ -1,4 +1,4 @@
-//! Why no connection came about, in words, and what helps in that very case.
+//! Turns connection failures into errors with a specific message and hint.
 
 use crate::error::NetError;
 use rustls::{AlertDescription as Alert, CertificateError, Error as Tls};
@@ -10,7 +10,8 @@ const COMPARE_CLOCKS: &str =
 const IS_IT_RUNNING: &str =
     "check that the controller is running; on its host: systemctl status holdfast-controller";
 
-/// What all addresses said, as one error. An answer that is wrong tells more than many that are missing.
+/// Combines the failures of all addresses into one error. A server that answered wrongly is more informative than
+/// silent ones, so it determines the kind and hint.
 pub(super) fn of_all(failures: Vec<(&String, NetError)>) -> NetError {
     let texts: Vec<String> = failures
         .iter()
@@ -42,7 +43,7 @@ fn is_answer(error: &NetError) -> bool {
     }
 }
 
-/// The name has no address here.
+/// The error for a host name that does not resolve.
 pub(super) fn of_lookup(address: &str, error: &io::Error) -> NetError {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     NetError::Unavailable(error.to_string()).with_hint(format!(
@@ -50,7 +51,7 @@ pub(super) fn of_lookup(address: &str, error: &io::Error) -> NetError {
     ))
 }
 
-/// The network, or the host.
+/// The error for a failure of the network or the remote host.
 pub(super) fn of_socket(error: io::Error) -> NetError {
     let hint = match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => {
@@ -64,16 +65,16 @@ pub(super) fn of_socket(error: io::Error) -> NetError {
     NetError::Unavailable(error.to_string()).with_hint(hint)
 }
 
-/// Nothing came back at all.
+/// The error for a connection attempt that timed out.
 pub(super) fn of_silence(waited: Duration) -> NetError {
     NetError::Unavailable(format!("no response within {} s", waited.as_secs()))
         .with_hint("check that the host is up and that no firewall blocks the port")
 }
 
-/// The handshake of TLS.
+/// The error for a failed TLS handshake.
 pub(super) fn of_handshake(error: io::Error) -> NetError {
     match error.get_ref().and_then(|error| error.downcast_ref::<Tls>()) {
-        Some(Tls::InvalidCertificate(why)) => of_certificate(why),
+        Some(Tls::InvalidCertificate(reason)) => of_certificate(reason),
         Some(Tls::AlertReceived(Alert::CertificateRevoked)) => {
             NetError::Denied("this host's certificate was revoked or replaced".into())
         }
@@ -89,13 +90,13 @@ pub(super) fn of_handshake(error: io::Error) -> NetError {
     }
 }
 
-fn of_certificate(why: &CertificateError) -> NetError {
-    let not_ours = |why: &str| {
+fn of_certificate(reason: &CertificateError) -> NetError {
+    let foreign_server = |reason: &str| {
         NetError::Untrusted(format!(
-            "the server could not prove that it is a controller of this cluster: {why}"
+            "the server could not prove that it is a controller of this cluster: {reason}"
         ))
     };
-    match why {
+    match reason {
         CertificateError::NotValidYetContext { time, not_before } => NetError::Clock(format!(
             "the clocks of the two hosts differ by {} or more: the local time is {}, but the controller's \
              certificate is valid from {}",
@@ -113,13 +114,13 @@ fn of_certificate(why: &CertificateError) -> NetError {
         ))
         .with_hint(COMPARE_CLOCKS),
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            not_ours("its certificate was issued by another cluster")
+            foreign_server("its certificate was issued by another cluster")
                 .with_hint("check the controller address, and that the local credentials belong to its cluster")
         }
         CertificateError::ApplicationVerificationFailure => {
-            not_ours("its certificate is for another role or cluster")
+            foreign_server("its certificate is for another role or cluster")
         }
-        why => not_ours(&why.to_string()),
+        reason => foreign_server(&reason.to_string()),
     }
 }
 
@@ -130,7 +131,7 @@ fn text(time: UnixTime) -> String {
         .map_or_else(|| "an unknown time".into(), |time| time.to_string())
 }
 
-/// A span of time, as exact as anybody needs it.
+/// Formats a duration with a precision that suits its size.
 fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -156,11 +157,11 @@ mod tests {
             time: at(now),
             not_before: at(now + 5 * 3600),
         });
-        assert_eq!(behind.kind(), ErrorKind::Unavailable, "it passes by itself");
-        let told = behind.to_string();
+        assert_eq!(behind.kind(), ErrorKind::Unavailable, "clock skew is transient");
+        let message = behind.to_string();
         assert!(
-            told.contains("differ by 5 h 0 min") && told.contains("2026-12-18T08:00:00Z"),
-            "{told}"
+            message.contains("differ by 5 h 0 min") && message.contains("2026-12-18T08:00:00Z"),
+            "{message}"
         );
         assert!(behind.hint().unwrap().contains("date -u"));
         let ahead = of_certificate(&CertificateError::ExpiredContext {
@@ -179,8 +180,8 @@ mod tests {
         let foreign = of_certificate(&CertificateError::UnknownIssuer);
         let both = of_all(vec![(&first, refused()), (&second, foreign)]);
         assert_eq!(both.kind(), ErrorKind::Unauthenticated);
-        let told = both.to_string();
-        assert!(told.contains("a:1") && told.contains("b:1"), "{told}");
+        let message = both.to_string();
+        assert!(message.contains("a:1") && message.contains("b:1"), "{message}");
         assert!(both.hint().unwrap().contains("cluster"));
         let alone = of_all(vec![(&first, refused())]);
         assert_eq!(alone.kind(), ErrorKind::Unavailable);

@@ -1,6 +1,6 @@
 //! Keeps clients away from controllers that a forced failover has replaced.
 //!
-//! Each forced failover starts a new generation of the cluster. A controller shows its generation as the incarnation in its
+//! Each forced failover starts a new generation of the cluster. A controller's generation is the incarnation in its
 //! certificate. A client that has seen one generation closes and refuses connections to all earlier ones.
 
 use crate::{
@@ -20,7 +20,7 @@ use std::{
 pub const GENERATION_REPLACED: &str = "which a forced failover has replaced";
 /// Name of the file in an agent's state directory or an operator's context.
 const FILE: &str = "generation";
-/// Longest file that is read.
+/// Maximum size of the generation file.
 const FILE_MAX: usize = 128;
 
 /// The newest generation that a client has seen.
@@ -31,7 +31,7 @@ pub struct NewestGeneration {
 }
 
 impl NewestGeneration {
-    /// 0 before the first connection.
+    /// The generation; 0 before the first connection.
     #[must_use]
     pub fn get(&self) -> u32 {
         self.seen.load(Ordering::Relaxed)
@@ -52,7 +52,7 @@ impl NewestGeneration {
         let _ = self.file.set((dir.join(FILE), cluster));
     }
 
-    /// Notes a controller's generation, and refuses an outdated one. Blocks on the disk once per forced failover.
+    /// Records a controller's generation, and refuses an outdated one. Blocks on the disk once per forced failover.
     pub(super) fn admit(&self, generation: u32) -> Result<()> {
         let before = self.seen.fetch_max(generation, Ordering::Relaxed);
         if generation < before {

@@ -51,7 +51,7 @@ impl Dialer {
             sleep(HEAD_START).await;
             answers.then_some(())
         };
-        let (answering, took) = tokio::select! {
+        let (answering, handshake_time) = tokio::select! {
             Some(answer) = self.redial(&address, server.is_member) => answer,
             Some(()) = another_answers => return Verdict::Abandon,
             else => return Verdict::Keep,
@@ -61,14 +61,14 @@ impl Dialer {
             sleep(HEAD_START).await;
             Verdict::Abandon
         } else if server.is_member {
-            sleep(PING_GRACE + took * 2).await;
+            sleep(PING_GRACE + handshake_time * 2).await;
             Verdict::AbandonIfIdle
         } else {
             Verdict::Keep
         }
     }
 
-    /// The controller that answers at an address, and the time of its handshake.
+    /// Reconnects to an address. Returns the controller that answers and the duration of its handshake.
     async fn redial(&self, address: &str, is_member: bool) -> Option<(Server, Duration)> {
         let (count, interval) = MEMBER_ATTEMPTS;
         let attempts = (0..if is_member { count } else { 1 }).map(|attempt| {

@@ -1,13 +1,15 @@
-//! Attempts that begin one after the other and run side by side: an address that swallows all packets costs a moment, not a timeout.
+//! Runs staggered connection attempts concurrently, so that an address that drops all packets causes a short delay
+//! instead of a timeout.
 
 use crate::error::{NetError, Result};
 use std::{collections::VecDeque, future::Future, time::Duration};
 use tokio::task::JoinSet;
 
-/// How long an attempt runs alone before the next one begins beside it, as RFC 8305 has it.
+/// How long an attempt runs before the next one starts, as in RFC 8305.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// The first attempt that succeeds, with its place; or why each failed. The others are given up.
+/// Returns the index and result of the first attempt that succeeds, and cancels the others. If all fail, returns their
+/// errors.
 pub(super) async fn race<T, F>(attempts: Vec<F>) -> std::result::Result<(usize, T), Vec<NetError>>
 where
     T: Send + 'static,
@@ -17,25 +19,25 @@ where
     let mut waiting: VecDeque<_> = attempts.into_iter().enumerate().collect();
     let mut running = JoinSet::new();
     loop {
-        if let Some((at, attempt)) = waiting.pop_front() {
-            running.spawn(async move { (at, attempt.await) });
+        if let Some((index, attempt)) = waiting.pop_front() {
+            running.spawn(async move { (index, attempt.await) });
         }
-        let ended = tokio::select! {
-            ended = running.join_next() => ended,
+        let finished = tokio::select! {
+            finished = running.join_next() => finished,
             () = tokio::time::sleep(HEAD_START), if !waiting.is_empty() => continue,
         };
-        match ended {
-            Some(Ok((at, Ok(found)))) => return Ok((at, found)),
-            Some(Ok((at, Err(error)))) => failures[at] = Some(error),
+        match finished {
+            Some(Ok((index, Ok(found)))) => return Ok((index, found)),
+            Some(Ok((index, Err(error)))) => failures[index] = Some(error),
             Some(Err(_)) => {}
             None if waiting.is_empty() => break,
             None => {}
         }
     }
-    let died = || NetError::Internal("a connection task failed".into());
+    let task_failed = || NetError::Internal("a connection task failed".into());
     Err(failures
         .into_iter()
-        .map(|failure| failure.unwrap_or_else(died))
+        .map(|failure| failure.unwrap_or_else(task_failed))
         .collect())
 }
 

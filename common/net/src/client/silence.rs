@@ -14,9 +14,9 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
-/// Silence before the first probe. Cluster members send keepalive pings more often than this.
+/// Duration of silence before the first probe. Cluster members send keepalive pings more often than this.
 const SILENCE: Duration = Duration::from_secs(3);
-/// More bytes without a reply belong to an upload. A server that is receiving one sends no pings.
+/// Writing more bytes than this without a reply counts as an upload. A server that is receiving one sends no pings.
 const SMALL_WRITE_MAX: usize = 4096;
 /// How long an upload may take to leave the buffers of a slow link.
 const DRAIN_TIME: Duration = Duration::from_secs(30);
@@ -43,7 +43,7 @@ pub(super) struct Watched<S> {
     read_at: Instant,
     /// Bytes written since the last read.
     unanswered: usize,
-    /// When that last exceeded [`SMALL_WRITE_MAX`].
+    /// When `unanswered` last exceeded [`SMALL_WRITE_MAX`].
     uploaded_at: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }

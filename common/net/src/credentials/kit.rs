@@ -1,8 +1,8 @@
-//! The recovery kit: what brings everything back when every controller is gone. Printed once by `init`.
+//! The recovery kit, which allows restoring all data when every controller is lost. `init` prints it once.
 //!
-//! A text of `key: value` lines; a line that is indented or has no key goes on with the value above it; `#` begins a
-//! comment. The last line is a checksum over all others, so that a copy typed from paper is known to be right. A comment
-//! after it has a short check for each line, which only serves to find a mistake.
+//! The kit is a text of `key: value` lines. A line that is indented or has no key continues the previous value, and `#`
+//! begins a comment. The last entry is a checksum over all others, which verifies a copy typed from paper. A comment
+//! after it has a short check for each line, which only helps to locate a mistake.
 
 mod parse;
 
@@ -19,47 +19,48 @@ use rustls_pki_types::CertificateDer;
 use std::{fmt, path::Path};
 use zeroize::Zeroizing;
 
-/// The administrator under whose name commands connect with the kit alone.
+/// The administrator name that commands use when they connect with only the kit.
 pub const KIT_ADMIN: &str = "recovery-kit";
 
 const VERSION: &str = "1";
 const KIT_MAX: usize = 64 * 1024;
-/// Width of wrapped values: fits a page and a terminal.
+/// Line width of wrapped values, which fits a page and a terminal.
 const LINE_LEN: usize = 64;
 
-/// Everything that recovery needs.
+/// The identifiers and keys needed to restore without a controller.
 #[derive(Clone)]
 pub struct RecoveryKit {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// Its name, for people.
+    /// The cluster's display name.
     pub cluster_name: Name,
-    /// Opens the vaults' key objects.
+    /// Decrypts the vaults' key objects.
     pub recovery_key: SealingKey,
-    /// The admins whose signatures on key objects count.
+    /// The public keys of the administrators who are trusted to sign key objects.
     pub admin_keys: Vec<PublicKey>,
-    /// The offline root, certificate and private key.
+    /// The offline root CA: its certificate and private key.
     pub root: RootCa,
 }
 
 impl RecoveryKit {
-    /// The fingerprint of the root.
+    /// The fingerprint of the root certificate.
     #[must_use]
     pub fn ca_fingerprint(&self) -> Fingerprint {
         Fingerprint::of(self.root.certificate())
     }
 
-    /// The signing key of an admin whose own was lost: it follows from the kit, so that printed kits know it.
+    /// The signing key for an administrator who lost theirs. It is derived from the kit, so kits that are already
+    /// printed trust it.
     ///
     /// # Errors
-    /// `Internal` when the library cannot make it.
+    /// `Internal` if the library cannot create the key.
     pub fn replacement_signing_key(&self) -> Result<SigningKey> {
         let context = "holdfast v1 signing key of an admin whose own was lost";
         let seed = Zeroizing::new(blake3::derive_key(context, self.root.key().pkcs8()));
         SigningKey::from_seed(&seed)
     }
 
-    /// Whose signatures on key objects count: those that the kit names, and its own replacement for them.
+    /// The keys that are trusted to sign key objects: those listed in the kit, and the kit's replacement key.
     ///
     /// # Errors
     /// As [`Self::replacement_signing_key`].
@@ -89,7 +90,7 @@ impl RecoveryKit {
         push(&mut text, "holdfast-recovery-kit", VERSION);
         push(&mut text, "cluster", &self.cluster.to_string());
         push(&mut text, "cluster-name", self.cluster_name.as_str());
-        // In one line, as age wants it.
+        // Keep the key on one line, as age requires.
         text.push_str("recovery-key:\n  ");
         text.push_str(&self.recovery_key.to_text());
         text.push('\n');
@@ -114,17 +115,17 @@ impl RecoveryKit {
         text
     }
 
-    /// Reads [`RecoveryKit::to_text`].
+    /// Parses the output of [`RecoveryKit::to_text`].
     ///
     /// # Errors
-    /// `Corrupt` when the checksum is wrong or parts are missing; `Unsupported` for a newer form.
+    /// `Corrupt` if the checksum is wrong or parts are missing; `Unsupported` for a newer format.
     pub fn from_text(text: &str) -> Result<Self> {
-        let broken = |what: &str| NetError::Corrupt(format!("the recovery kit is damaged: {what}"));
+        let broken = |problem: &str| NetError::Corrupt(format!("the recovery kit is damaged: {problem}"));
         if text.len() > KIT_MAX {
             return Err(broken("it is too long"));
         }
-        let typed = Typed::read(text);
-        let lines = typed.fields();
+        let parsed = Typed::read(text);
+        let lines = parsed.fields();
         match lines.first() {
             None => {
                 return Err(NetError::Invalid(
@@ -140,10 +141,10 @@ impl RecoveryKit {
             }
             Some(_) => {}
         }
-        if let Some(mistake) = typed.mistake() {
+        if let Some(mistake) = parsed.mistake() {
             return Err(NetError::Corrupt(format!("the recovery kit is mistyped or incomplete: {mistake}")).with_hint("compare it with the printout or another copy; root-certificate and root-key are case-sensitive"));
         }
-        let one = |key: &str| {
+        let single_value = |key: &str| {
             let mut values = lines.iter().filter(|(k, _)| *k == key).map(|(_, v)| v.as_str());
             match (values.next(), values.next()) {
                 (Some(value), None) => Ok(value),
@@ -152,7 +153,7 @@ impl RecoveryKit {
         };
         let binary = |key: &str| {
             STANDARD
-                .decode(one(key)?)
+                .decode(single_value(key)?)
                 .map(Zeroizing::new)
                 .map_err(|_| broken(&format!("{key} is not base64")))
         };
@@ -166,18 +167,20 @@ impl RecoveryKit {
             .map(|(_, v)| v.parse())
             .collect::<Result<Vec<_>>>()?;
         let kit = Self {
-            cluster: one("cluster")?.parse().map_err(|_| broken("the cluster id"))?,
-            cluster_name: one("cluster-name")?
+            cluster: single_value("cluster")?
+                .parse()
+                .map_err(|_| broken("the cluster id"))?,
+            cluster_name: single_value("cluster-name")?
                 .parse()
                 .map_err(|_| broken("the cluster's name"))?,
-            recovery_key: one("recovery-key")?.parse()?,
+            recovery_key: single_value("recovery-key")?.parse()?,
             admin_keys,
             root,
         };
         if kit.admin_keys.is_empty() {
             return Err(broken("it lists no admin"));
         }
-        if kit.ca_fingerprint() != one("ca-fingerprint")?.parse()? {
+        if kit.ca_fingerprint() != single_value("ca-fingerprint")?.parse()? {
             return Err(broken("the root certificate does not match the fingerprint"));
         }
         Ok(kit)
@@ -197,7 +200,7 @@ impl RecoveryKit {
     /// As [`RecoveryKit::from_text`]; `NotFound` or `Io`.
     pub fn load(path: &Path) -> Result<Self> {
         Self::from_text(&durable::read_text(path, KIT_MAX)?).map_err(|error| match error {
-            NetError::Invalid(why) => NetError::Invalid(format!("{}: {why}", path.display())),
+            NetError::Invalid(message) => NetError::Invalid(format!("{}: {message}", path.display())),
             error => error,
         })
     }
@@ -221,7 +224,7 @@ fn push(text: &mut String, key: &str, value: &str) {
     let mut rest = value;
     while !rest.is_empty() {
         let (line, tail) = rest.split_at(rest.len().min(LINE_LEN));
-        // A value that fits stays beside its key; a longer one goes below it.
+        // A short value follows its key on the same line; a longer one starts on the next line.
         text.push_str(if value.len() > LINE_LEN { "\n  " } else { " " });
         text.push_str(line);
         rest = tail;
@@ -260,7 +263,7 @@ mod tests {
             assert_eq!(again.root.key().pkcs8(), kit.root.key().pkcs8());
         };
         check(RecoveryKit::from_text(&text).unwrap());
-        for roughly in [
+        for reformatted in [
             text.replace("\n  ", "\n\t ").replace('\n', "  \r\n"),
             text.replace("\n  ", "\n"),
             text.replace(' ', "\u{a0}"),
@@ -275,9 +278,9 @@ mod tests {
             text.replace("kit: 1", "kit: l"),
             format!("Subject: the kit\n{}\nSecond copy: safe 3\n", *text),
         ] {
-            check(RecoveryKit::from_text(&roughly).unwrap());
+            check(RecoveryKit::from_text(&reformatted).unwrap());
         }
-        // `grep -o` takes an identity of age out of it.
+        // `grep -o` must be able to extract the age identity.
         let key = kit.recovery_key.to_text();
         assert!(text.lines().any(|line| line.trim_start() == key.as_str()));
     }
@@ -294,7 +297,7 @@ mod tests {
             kit().to_text(),
             include_str!("../../../restore/tests/released/kit.txt"),
         );
-        // What takes the place of which characters of a line.
+        // Each case replaces a range of characters in a line with other text.
         for (text, range, with) in [
             (&**new, 20..23, "?"),
             (old, 20..21, "?"),

@@ -1,13 +1,12 @@
-//! Sealed objects: vault keys that only the right people can open and that only an admin can have made.
+//! Sealed objects: vault keys that are encrypted to chosen recipients and signed by an admin.
 //!
-//! Layout, integers little-endian:
-//! `"HFSEALED"` (8) · version 1 (u8) · kind (u8) · flags (u16, must be 0) · vault (16) · number (u32) ·
-//! signer's Ed25519 key (32) · length of the age file (u32) · age file · Ed25519 signature (64) over the words
-//! `"holdfast v1 sealed object"` and everything before it.
+//! Layout, with little-endian integers: `"HFSEALED"` (8) · version 1 (u8) · kind (u8) · flags (u16, must be 0) · vault
+//! (16) · number (u32) · signer's Ed25519 key (32) · length of the age file (u32) · age file · Ed25519 signature (64)
+//! over the string `"holdfast v1 sealed object"` and all preceding bytes.
 //!
-//! The header of the age file names the vault, in a stanza `holdfast-vault NAME` that other readers of age pass over: so an admin has
-//! signed which name belongs to which keys. Objects of the first version have none. After a key rotation, the stanza has a second
-//! argument: the newest epoch in the object.
+//! The header of the age file names the vault in a stanza `holdfast-vault NAME`, which other age readers ignore. The
+//! admin's signature therefore binds the name to the keys. Objects written by the first version have no such stanza.
+//! After a key rotation, the stanza has a second argument: the newest epoch in the object.
 
 use crate::{
     error::{NetError, Result},
@@ -26,19 +25,19 @@ const MAGIC: &[u8; 8] = b"HFSEALED";
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = 8 + 1 + 1 + 2 + 16 + 4 + 32 + 4;
 const SIGNATURE_CONTEXT: &[u8] = b"holdfast v1 sealed object";
-/// Most people one object is sealed to.
+/// Maximum number of recipients of one object.
 const RECIPIENTS_MAX: usize = 64;
 /// Type of the stanza that names a vault.
 const NAME_TAG: &str = "holdfast-vault";
 /// The epoch of a vault whose keys were never rotated.
 pub const FIRST_EPOCH: u32 = 1;
 
-/// What a sealed object is for; part of what is signed.
+/// The purpose of a sealed object. It is covered by the signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SealedKind {
     /// A vault's keys, sealed to the recovery recipient and the admins.
     VaultKeys,
-    /// Keys given to one more reader.
+    /// Keys granted to an additional reader.
     Grant,
 }
 
@@ -61,18 +60,18 @@ impl SealedKind {
     }
 }
 
-/// What everyone can read of a sealed object, once its signature is checked.
+/// The unencrypted fields of a sealed object, available once its signature is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SealedHeader {
-    /// What it is for.
+    /// The object's purpose.
     pub kind: SealedKind,
     /// The vault whose keys are inside.
     pub vault: VaultId,
-    /// Counts a vault's objects of this kind, from 1; readers take the highest.
+    /// Sequence number among the vault's objects of this kind, starting at 1. Readers use the highest.
     pub number: u32,
 }
 
-/// Seals a text to some recipients, with the vault's name for everybody to read, and signs the result.
+/// Encrypts `plaintext` to the recipients and signs the result. The vault's name is stored unencrypted.
 ///
 /// # Errors
 /// `Invalid` without recipients; `TooLarge` beyond `limits::KEY_OBJECT_MAX`.
@@ -86,10 +85,11 @@ pub fn seal_and_sign(
     seal_and_sign_epoch(plaintext, (vault_name, FIRST_EPOCH), recipients, signer, header)
 }
 
-/// Like [`seal_and_sign`], and also states the newest key epoch in the plaintext, which [`epoch`] reads without keys.
+/// Like [`seal_and_sign`], but also records the newest key epoch that the plaintext contains. [`epoch`] reads it
+/// without keys.
 ///
 /// # Errors
-/// As there.
+/// Same as `seal_and_sign`.
 pub fn seal_and_sign_epoch(
     plaintext: &[u8],
     (vault_name, epoch): (&Name, u32),
@@ -117,16 +117,16 @@ pub fn seal_and_sign_epoch(
     Ok(bytes)
 }
 
-/// Checks form, vault and signature without any secret.
+/// Verifies an object's format, vault and signature. Needs no secret key.
 ///
 /// # Errors
-/// `Corrupt` when it is not a whole sealed object or is another vault's; `Untrusted` when no trusted admin
-/// signed it; `Unsupported` for a newer form; `TooLarge` beyond the bound.
+/// `Corrupt` if it is not a complete sealed object or belongs to another vault; `Untrusted` if no trusted admin signed
+/// it; `Unsupported` for a newer format; `TooLarge` beyond the size limit.
 pub fn verify_signature_only(bytes: &[u8], trusted: &[PublicKey], vault: VaultId) -> Result<SealedHeader> {
     parse(bytes, trusted, vault).map(|(header, _)| header)
 }
 
-/// Who signed an object of that vault, trusted or not; none when it is damaged.
+/// Returns the key that signed an object of `vault`, whether or not it is trusted, or `None` if the object is damaged.
 #[must_use]
 pub fn signer(bytes: &[u8], vault: VaultId) -> Option<PublicKey> {
     let signer = PublicKey(*bytes.get(..HEADER_LEN - 4)?.last_chunk()?);
@@ -135,8 +135,8 @@ pub fn signer(bytes: &[u8], vault: VaultId) -> Option<PublicKey> {
         .then_some(signer)
 }
 
-/// The vault's keys with the highest epoch and number among some objects, and the name that was signed with them; none where no trusted
-/// admin signed any.
+/// Finds the vault key object with the highest epoch and number, and the vault name signed with it. Returns `None` if
+/// no trusted admin signed any.
 #[must_use]
 pub fn newest_keys<'a, O: AsRef<[u8]>>(
     objects: &'a [O],
@@ -167,7 +167,7 @@ pub fn newest_epoch<O: AsRef<[u8]>>(objects: &[O]) -> u32 {
     epochs.max().unwrap_or(FIRST_EPOCH)
 }
 
-/// Writes the name and the epoch, and wraps no key.
+/// An age recipient that writes the stanza with the vault's name and epoch. It wraps no key.
 struct NameStanza<'a>(&'a Name, u32);
 
 impl age::Recipient for NameStanza<'_> {
@@ -186,7 +186,7 @@ impl age::Recipient for NameStanza<'_> {
     }
 }
 
-/// Finds the name and the epoch, and opens nothing.
+/// An age identity that reads the vault's name and epoch from the stanza. It decrypts nothing.
 #[derive(Default)]
 struct NameReader {
     name: RefCell<Option<Name>>,
@@ -208,16 +208,16 @@ impl age::Identity for NameReader {
 fn stanza_of(sealed: &[u8]) -> NameReader {
     let reader = NameReader::default();
     if let Ok(decryptor) = age::Decryptor::new_buffered(sealed) {
-        // An error in any case: it has no key.
+        // This always fails, because the reader has no key.
         let _ = decryptor.decrypt(std::iter::once(&reader as &dyn age::Identity));
     }
     reader
 }
 
-/// Opens a sealed object, after [`verify_signature_only`].
+/// Verifies a sealed object like [`verify_signature_only`], then decrypts it.
 ///
 /// # Errors
-/// As there; `Invalid` when it is of another kind; `Denied` when it is not sealed to us.
+/// Same as `verify_signature_only`; `Invalid` if it is of another kind; `Denied` if it is not encrypted to `key`.
 pub fn open(
     bytes: &[u8],
     key: &SealingKey,
@@ -235,7 +235,7 @@ pub fn open(
     Ok((header, age_open(sealed, key, limits::KEY_OBJECT_MAX)?))
 }
 
-/// Seals bytes to some recipients (an age file, binary).
+/// Encrypts bytes to the recipients, as a binary age file.
 ///
 /// # Errors
 /// `Invalid` without recipients or with too many; `TooLarge` beyond `limits::SEALED_BLOB_MAX`.
@@ -277,27 +277,28 @@ fn age_seal_with(
     Ok(sealed)
 }
 
-/// Opens an age file that holds at most `max` bytes.
+/// Decrypts an age file that holds at most `max` bytes.
 ///
 /// # Errors
-/// `Denied` when it is not sealed to this key; `Corrupt` when it was changed; `TooLarge` when it holds more.
+/// `Denied` if it is not encrypted to this key; `Corrupt` if it was modified; `TooLarge` if it holds more.
 pub fn age_open(sealed: &[u8], key: &SealingKey, max: usize) -> Result<Zeroizing<Vec<u8>>> {
-    let changed = |e: &dyn std::fmt::Display| NetError::Corrupt(format!("open a sealed object: {e}"));
-    let decryptor = age::Decryptor::new_buffered(sealed).map_err(|e| changed(&e))?;
+    let corrupt = |e: &dyn std::fmt::Display| NetError::Corrupt(format!("open a sealed object: {e}"));
+    let decryptor = age::Decryptor::new_buffered(sealed).map_err(|e| corrupt(&e))?;
     let reader = decryptor
         .decrypt(std::iter::once(key.age() as &dyn age::Identity))
         .map_err(|e| match e {
             age::DecryptError::NoMatchingKeys => {
                 NetError::Denied("this object is not encrypted to the given key".into())
             }
-            other => changed(&other),
+            other => corrupt(&other),
         })?;
-    // The plaintext is never longer than its sealed form, so this never grows and leaves no copies behind.
+    // The plaintext is never longer than the ciphertext, so this buffer is never reallocated and leaves no copies in
+    // memory.
     let mut plaintext = Zeroizing::new(Vec::with_capacity(sealed.len().min(max) + 1));
     reader
         .take(max as u64 + 1)
         .read_to_end(&mut plaintext)
-        .map_err(|e| changed(&e))?;
+        .map_err(|e| corrupt(&e))?;
     if plaintext.len() > max {
         return Err(NetError::TooLarge(format!(
             "the sealed object exceeds {max} bytes"
@@ -310,27 +311,27 @@ fn parse<'a>(bytes: &'a [u8], trusted: &[PublicKey], vault: VaultId) -> Result<(
     if bytes.len() > limits::KEY_OBJECT_MAX {
         return Err(too_large());
     }
-    let cut_short = || NetError::Corrupt("the sealed object is truncated or too long".into());
+    let truncated = || NetError::Corrupt("the sealed object is truncated or too long".into());
     let (signed, signature) = bytes
         .split_at_checked(bytes.len().saturating_sub(SIGNATURE_LEN))
-        .ok_or_else(cut_short)?;
+        .ok_or_else(truncated)?;
     let mut rest = Reader(signed);
-    if rest.take::<8>().ok_or_else(cut_short)? != *MAGIC {
+    if rest.take::<8>().ok_or_else(truncated)? != *MAGIC {
         return Err(NetError::Corrupt("not a sealed object".into()));
     }
-    let [version, kind] = rest.take::<2>().ok_or_else(cut_short)?;
-    let flags = u16::from_le_bytes(rest.take().ok_or_else(cut_short)?);
+    let [version, kind] = rest.take::<2>().ok_or_else(truncated)?;
+    let flags = u16::from_le_bytes(rest.take().ok_or_else(truncated)?);
     if version != VERSION || flags != 0 {
         return Err(NetError::Unsupported(format!(
             "the sealed object has version {version} and flags {flags:#x}, which this version does not support"
         )));
     }
-    let found_vault = VaultId(rest.take().ok_or_else(cut_short)?);
-    let number = u32::from_le_bytes(rest.take().ok_or_else(cut_short)?);
-    let signer = PublicKey(rest.take().ok_or_else(cut_short)?);
-    let sealed_len = u32::from_le_bytes(rest.take().ok_or_else(cut_short)?);
+    let found_vault = VaultId(rest.take().ok_or_else(truncated)?);
+    let number = u32::from_le_bytes(rest.take().ok_or_else(truncated)?);
+    let signer = PublicKey(rest.take().ok_or_else(truncated)?);
+    let sealed_len = u32::from_le_bytes(rest.take().ok_or_else(truncated)?);
     if rest.0.len() as u64 != u64::from(sealed_len) {
-        return Err(cut_short());
+        return Err(truncated());
     }
     if !trusted.contains(&signer) {
         return Err(NetError::Untrusted(format!(
@@ -458,7 +459,7 @@ mod tests {
         let trusted = [f.admin.public()];
         let error = verify_signature_only(&forged, &trusted, f.header.vault).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unauthenticated);
-        // The forger claims the admin's name: the signature does not fit.
+        // The forger substitutes the admin's public key, so the signature does not match.
         let mut claimed = forged;
         claimed[32..64].copy_from_slice(&f.admin.public().0);
         assert!(verify_signature_only(&claimed, &trusted, f.header.vault).is_err());
@@ -497,7 +498,7 @@ mod tests {
             seal_and_sign(b"keys", &name("web"), &recipients, signer, header).unwrap()
         };
         let forger = SigningKey::generate().unwrap();
-        // Of an earlier version, without a name.
+        // An object from an earlier version has no name stanza.
         let unnamed = age_seal(b"keys", &recipients).unwrap();
         assert_eq!(stanza_of(&unnamed).name.into_inner(), None);
         let objects = [

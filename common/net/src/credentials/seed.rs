@@ -1,8 +1,8 @@
-//! The directory from which a controller knows its cluster and itself: written by `init` for the first one and by
-//! joining for the others.
+//! A controller's identity directory, which identifies the controller and its cluster. `init` writes it on the first
+//! controller, and joining writes it on the others.
 //!
-//! `cluster.toml` names the cluster and whose signatures count; `root-certificate.pem`, `issuing-ca.pem`
-//! (certificate and key) and `controller.pem` (chain and key) hold the PKI. All of mode 0600.
+//! `cluster.toml` names the cluster and the trusted admin keys. `root-certificate.pem`, `issuing-ca.pem` (certificate
+//! and key) and `controller.pem` (chain and key) hold the PKI. All files have mode 0600.
 
 use crate::{
     error::{NetError, Result},
@@ -22,20 +22,20 @@ const ROOT: &str = "root-certificate.pem";
 const ISSUING: &str = "issuing-ca.pem";
 const OWN: &str = "controller.pem";
 
-/// What every member must agree on; the first entry of a new cluster's catalog.
+/// The settings on which all members must agree. They form the first entry of a new cluster's catalog.
 #[derive(Debug, Clone)]
 pub struct ClusterSeed {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// Its name, for people.
+    /// The cluster's display name.
     pub name: Name,
-    /// Whom vault keys and catalog copies are sealed to.
+    /// The public key to which vault keys and catalog backups are encrypted.
     pub recovery_recipient: SealingRecipient,
-    /// Admins whose signatures on key objects count.
+    /// Public keys of the admins whose signatures on key objects are trusted.
     pub admin_public_keys: Vec<PublicKey>,
 }
 
-/// The seed as written.
+/// The serialised form of `ClusterSeed`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SeedFile {
@@ -49,10 +49,10 @@ struct SeedFile {
 const VERSION: u32 = 1;
 
 impl ClusterSeed {
-    /// The seed as TOML.
+    /// Encodes the seed as TOML.
     ///
     /// # Errors
-    /// `Internal` when it cannot be encoded.
+    /// `Internal` if encoding fails.
     pub fn to_toml(&self) -> Result<String> {
         let file = SeedFile {
             version: VERSION,
@@ -64,10 +64,10 @@ impl ClusterSeed {
         toml::to_string(&file).map_err(NetError::internal("write the cluster's seed"))
     }
 
-    /// Reads [`ClusterSeed::to_toml`].
+    /// Parses the output of [`ClusterSeed::to_toml`].
     ///
     /// # Errors
-    /// `Invalid` when malformed; `Unsupported` for a newer form.
+    /// `Invalid` if it is malformed; `Unsupported` for a newer format.
     pub fn from_toml(text: &str) -> Result<Self> {
         let file: SeedFile =
             toml::from_str(text).map_err(|e| NetError::Invalid(format!("read the cluster's seed: {e}")))?;
@@ -90,14 +90,14 @@ impl ClusterSeed {
     }
 }
 
-/// Everything in a controller's identity directory.
+/// The contents of a controller's identity directory.
 #[derive(Clone)]
 pub struct ControllerIdentity {
-    /// What the members agree on.
+    /// The settings shared by all members.
     pub seed: ClusterSeed,
-    /// The CA that makes agents and controllers; it knows the root.
+    /// The CA that issues agent and controller certificates. It includes the root certificate.
     pub issuing: IssuingCa,
-    /// This controller itself.
+    /// This controller's own certificate chain and key.
     pub tls: TlsIdentity,
 }
 
@@ -108,7 +108,7 @@ impl ControllerIdentity {
         self.issuing.root()
     }
 
-    /// Writes all files into a directory, which is made if it is not there.
+    /// Writes all files into a directory, creating it if necessary.
     ///
     /// # Errors
     /// `Io` or `NoSpace`.
@@ -119,21 +119,21 @@ impl ControllerIdentity {
         write(ROOT, &pem::encode_certificate(self.root()))?;
         Self::save_issuing(dir, &self.issuing)?;
         self.tls.save(&dir.join(OWN))?;
-        // Last: a directory with a seed is whole.
+        // Write the seed last, because its presence marks the directory as complete.
         write(SEED, &self.seed.to_toml()?)
     }
 
-    /// Writes the issuing CA alone, after a renewal: certificate and key in one file, so that none stands beside another's.
+    /// Writes only the issuing CA, after a renewal. Its certificate and key share one file, so they always match.
     ///
     /// # Errors
-    /// `Io` or `NoSpace`; the CA from before is then still there.
+    /// `Io` or `NoSpace`; the previous CA then remains in place.
     pub fn save_issuing(dir: &Path, issuing: &IssuingCa) -> Result<()> {
         let mut text = pem::encode_key(issuing.key().pkcs8());
         text.push_str(&pem::encode_certificate(issuing.certificate()));
         durable::write(&dir.join(ISSUING), text.as_bytes(), durable::PRIVATE_FILE)
     }
 
-    /// Writes this controller's own chain and key alone, after a renewal.
+    /// Writes only this controller's own chain and key, after a renewal.
     ///
     /// # Errors
     /// `Io` or `NoSpace`.
@@ -147,10 +147,10 @@ impl ControllerIdentity {
         dir.join(SEED).exists()
     }
 
-    /// Reads [`ControllerIdentity::save`].
+    /// Loads a directory written by [`ControllerIdentity::save`].
     ///
     /// # Errors
-    /// `NotFound` or `Io`; `Invalid` when files are malformed or do not belong together.
+    /// `NotFound` or `Io`; `Invalid` if the files are malformed or do not belong together.
     pub fn load(dir: &Path) -> Result<Self> {
         let read = |name: &str| durable::read_text(&dir.join(name), FILE_MAX);
         let seed = ClusterSeed::from_toml(&read(SEED)?)?;
@@ -212,7 +212,7 @@ mod tests {
             recovery_recipient: SealingKey::generate().recipient(),
             admin_public_keys: vec![SigningKey::generate().unwrap().public()],
         };
-        let whole = ControllerIdentity {
+        let saved = ControllerIdentity {
             seed,
             issuing,
             tls: TlsIdentity::new(chain, key).unwrap(),
@@ -220,16 +220,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("identity");
         assert!(!ControllerIdentity::exists(&dir));
-        whole.save(&dir).unwrap();
+        saved.save(&dir).unwrap();
         assert!(ControllerIdentity::exists(&dir));
-        let again = ControllerIdentity::load(&dir).unwrap();
-        assert_eq!(again.tls.identity(), &identity);
-        assert_eq!(again.root(), whole.root());
-        assert_eq!(again.seed.admin_public_keys, whole.seed.admin_public_keys);
+        let loaded = ControllerIdentity::load(&dir).unwrap();
+        assert_eq!(loaded.tls.identity(), &identity);
+        assert_eq!(loaded.root(), saved.root());
+        assert_eq!(loaded.seed.admin_public_keys, saved.seed.admin_public_keys);
         for entry in std::fs::read_dir(&dir).unwrap() {
             assert_eq!(entry.unwrap().metadata().unwrap().permissions().mode() & 0o077, 0);
         }
-        // Another's key beside our certificate is found at once.
+        // Loading fails once the controller's identity file is replaced by an unrelated key.
         durable::write(
             &dir.join(OWN),
             pem::encode_key(TlsKey::generate().unwrap().pkcs8()).as_bytes(),

@@ -1,5 +1,5 @@
-//! Join tokens: how a new host recognises its cluster, proves that it was invited, and gets its vault's keys
-//! past controllers that must not see them.
+//! Join tokens. A token lets a new host recognise its cluster, prove that it was invited, and receive its vault's keys
+//! through controllers that must not see them.
 //!
 //! Text form: `holdfast-join-1.` · base64url of a JSON object · `.` · checksum.
 
@@ -17,7 +17,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 const PREFIX: &str = "holdfast-join-1.";
 const TOKEN_MAX: usize = 16 * 1024;
-/// A token's file may be UTF-16.
+/// Twice the token limit, because a token file may be UTF-16.
 const FILE_MAX: usize = 2 * TOKEN_MAX;
 const CHECK_LEN: usize = 8;
 
@@ -27,28 +27,28 @@ pub fn derive(context: &str, secret: &[u8; 32]) -> Zeroizing<[u8; 32]> {
     Zeroizing::new(blake3::derive_key(&format!("holdfast v1 {context}"), secret))
 }
 
-/// An invitation for one name, used once.
+/// A single-use invitation to join the cluster under one name.
 #[derive(Clone)]
 pub struct JoinToken {
-    /// The cluster.
+    /// The cluster to join.
     pub cluster: ClusterId,
-    /// The root that its controllers must show.
+    /// Fingerprint of the root certificate that the controllers must present.
     pub ca_fingerprint: Fingerprint,
-    /// Where its controllers are.
+    /// The controllers' addresses.
     pub addresses: Vec<String>,
     /// The name that the joining host gets.
     pub name: Name,
-    /// What it may be: an agent or a controller.
+    /// The joining host's role: agent or controller.
     pub role: Role,
-    /// Agents: the vault, with its name.
+    /// For agents, the vault's ID and name.
     pub vault: Option<(VaultId, Name)>,
-    /// Known to the admin and the joining host alone.
+    /// Known only to the admin and the joining host.
     pub secret: Zeroizing<[u8; 32]>,
-    /// After this it is refused.
+    /// When the token expires.
     pub expires_at: UnixMillis,
 }
 
-/// What the JSON object holds; version 1 knows exactly these.
+/// The JSON object in a token. Version 1 has exactly these fields.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Wire {
@@ -70,23 +70,23 @@ impl Drop for Wire {
 }
 
 impl JoinToken {
-    /// A fresh secret.
+    /// Generates a random secret.
     ///
     /// # Errors
-    /// `Internal` when the system gives no randomness.
+    /// `Internal` if the system's random number generator fails.
     pub fn new_secret() -> Result<Zeroizing<[u8; 32]>> {
         let mut secret = Zeroizing::new([0; 32]);
         getrandom::fill(&mut secret[..]).map_err(NetError::internal("generate random bytes"))?;
         Ok(secret)
     }
 
-    /// What the joining host shows to the controller.
+    /// The credential that the joining host presents to the controller.
     #[must_use]
     pub fn join_auth(&self) -> Zeroizing<[u8; 32]> {
         derive("join-auth", &self.secret)
     }
 
-    /// What the controller keeps to recognise it.
+    /// The hash that the controller stores to verify the join credential.
     #[must_use]
     pub fn join_auth_hash(&self) -> [u8; 32] {
         hash_join_auth(&self.join_auth()[..])
@@ -95,7 +95,7 @@ impl JoinToken {
     /// Wraps the vault's keys so that only a holder of this token can unwrap them.
     ///
     /// # Errors
-    /// `TooLarge` beyond `limits::KEY_OBJECT_MAX`; `Internal` when the system gives no randomness.
+    /// `TooLarge` beyond `limits::KEY_OBJECT_MAX`; `Internal` if the system's random number generator fails.
     pub fn wrap(&self, plaintext: &[u8]) -> Result<Vec<u8>> {
         if plaintext.len() > limits::KEY_OBJECT_MAX {
             return Err(NetError::TooLarge(format!(
@@ -112,25 +112,25 @@ impl JoinToken {
         Ok([&nonce[..], &sealed[..]].concat())
     }
 
-    /// Unwraps what the controller handed over.
+    /// Unwraps the vault keys that the controller returned.
     ///
     /// # Errors
-    /// `Corrupt` when it was changed or made for another token, name, vault or cluster.
+    /// `Corrupt` if they were modified, or wrapped for another token, name, vault or cluster.
     pub fn unwrap(&self, bytes: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
-        let wrong = || {
+        let undecryptable = || {
             NetError::Corrupt(
                 "the vault keys cannot be decrypted with this token: request a new token".into(),
             )
         };
-        let (nonce, sealed) = bytes.split_first_chunk::<NONCE_LEN>().ok_or_else(wrong)?;
+        let (nonce, sealed) = bytes.split_first_chunk::<NONCE_LEN>().ok_or_else(undecryptable)?;
         if sealed.len() > limits::KEY_OBJECT_MAX + AES_256_GCM.tag_len() {
-            return Err(wrong());
+            return Err(undecryptable());
         }
         let mut buffer = Zeroizing::new(sealed.to_vec());
         let length = self
             .wrap_key()?
             .open_in_place(Nonce::assume_unique_for_key(*nonce), self.aad(), &mut buffer)
-            .map_err(|_| wrong())?
+            .map_err(|_| undecryptable())?
             .len();
         buffer.truncate(length);
         Ok(buffer)
@@ -150,7 +150,7 @@ impl JoinToken {
             secret: hex::encode(&self.secret[..]),
             expires_at: self.expires_at,
         };
-        // Texts, numbers and ids: encoding them cannot fail.
+        // Encoding strings, numbers and IDs cannot fail.
         let json = Zeroizing::new(serde_json::to_vec(&wire).unwrap_or_default());
         let mut text = Zeroizing::new(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(&json[..])));
         let check = checksum(&text);
@@ -159,23 +159,24 @@ impl JoinToken {
         text
     }
 
-    /// Reads [`JoinToken::to_text`]; what stands before it, and white space and line breaks within, do not matter.
+    /// Parses the output of [`JoinToken::to_text`]. Text before the token, and whitespace and line breaks within it,
+    /// are ignored.
     ///
     /// # Errors
-    /// `Invalid` when it is not a token; `Corrupt` when it was damaged on the way.
+    /// `Invalid` if it is not a token; `Corrupt` if it was damaged in transit.
     pub fn from_text(text: &str) -> Result<Self> {
         let damaged = || NetError::Corrupt("the join token is damaged: copy the complete token again".into());
         if text.len() > TOKEN_MAX {
             return Err(damaged());
         }
-        let mut whole = Zeroizing::new(String::with_capacity(text.len()));
-        whole.extend(text.chars().filter(|char| !text::is_blank(*char)));
-        let Some(begin) = whole.find(PREFIX) else {
+        let mut stripped = Zeroizing::new(String::with_capacity(text.len()));
+        stripped.extend(text.chars().filter(|char| !text::is_blank(*char)));
+        let Some(begin) = stripped.find(PREFIX) else {
             return Err(NetError::Invalid(format!(
                 "this is not a join token: it must start with {PREFIX}"
             )));
         };
-        let text = &whole[begin..];
+        let text = &stripped[begin..];
         if let Some(misprint) = text::misprint_in(text) {
             return Err(NetError::Corrupt(format!(
                 "the join token was altered in transit: it contains {}; transfer it as a file",
@@ -209,10 +210,11 @@ impl JoinToken {
         })
     }
 
-    /// Reads a token from a file, or from standard input for `-`; never from an argument, which others can see.
+    /// Reads a token from a file, or from standard input for `-`. A token is never passed as an argument, which other
+    /// users could see.
     ///
     /// # Errors
-    /// As [`JoinToken::from_text`]; `NotFound` or `Io`.
+    /// Same as [`JoinToken::from_text`]; `NotFound` or `Io`.
     pub fn load(path: &Path) -> Result<Self> {
         if path != Path::new("-") {
             return Self::from_text(&crate::host::durable::read_text(path, FILE_MAX)?);
@@ -222,7 +224,8 @@ impl JoinToken {
             .take(FILE_MAX as u64)
             .read_to_end(&mut bytes)
             .map_err(NetError::io("read standard input"))?;
-        let text = text::decode(&bytes).map_err(|why| NetError::Invalid(format!("standard input: {why}")))?;
+        let text =
+            text::decode(&bytes).map_err(|reason| NetError::Invalid(format!("standard input: {reason}")))?;
         Self::from_text(&Zeroizing::new(text.into_owned()))
     }
 
@@ -281,11 +284,11 @@ mod tests {
     #[test]
     fn tokens_round_trip_through_text() {
         let token = token();
-        let again = JoinToken::from_text(&format!(" {}\n", *token.to_text())).unwrap();
-        assert_eq!(*again.secret, *token.secret);
-        assert_eq!(again.vault, token.vault);
-        assert_eq!(again.addresses, token.addresses);
-        assert_eq!((again.role, again.expires_at), (token.role, token.expires_at));
+        let parsed = JoinToken::from_text(&format!(" {}\n", *token.to_text())).unwrap();
+        assert_eq!(*parsed.secret, *token.secret);
+        assert_eq!(parsed.vault, token.vault);
+        assert_eq!(parsed.addresses, token.addresses);
+        assert_eq!((parsed.role, parsed.expires_at), (token.role, token.expires_at));
         let saved = format!("Token for agent web1, good once:\n{}", *token.to_text());
         let (first, second) = saved.split_at(100);
         let saved = format!("{first}\u{a0}\r\n\u{200b}{second}\n");

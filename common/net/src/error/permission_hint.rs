@@ -1,4 +1,4 @@
-//! Who may do what the system denied to this process.
+//! Explains a "permission denied" error by naming the owner of the file or directory.
 
 use holdfast_core::Accounts;
 use std::{
@@ -7,32 +7,32 @@ use std::{
     path::Path,
 };
 
-/// What helps where the system denied something about a path: whose the file is, or the directory on the way to it that lets
-/// nobody else pass. None where its owner is no other than this process.
+/// A hint for a denied access to `path`. It names the owner of the file, or of the ancestor directory that cannot be
+/// entered. `None` if this process's user is the owner.
 pub(crate) fn keeper(path: &Path) -> Option<String> {
     let path = std::path::absolute(path).ok()?;
-    let me = rustix::process::geteuid().as_raw();
-    let way: Vec<&Path> = path.ancestors().collect();
-    // Behind a closed directory nothing can be looked at.
-    let seen = way
+    let own_uid = rustix::process::geteuid().as_raw();
+    let ancestors: Vec<&Path> = path.ancestors().collect();
+    // Nothing below an inaccessible directory can be examined.
+    let visible = ancestors
         .iter()
         .rev()
-        .map_while(|place| Some((*place, fs::metadata(place).ok()?)));
-    let seen: Vec<(&Path, Metadata)> = seen.collect();
-    // A file that is there may have been about to be replaced, which is up to its directory.
-    let suspects = if seen.len() == way.len() { 2 } else { 1 };
-    let mut suspects = seen.iter().rev().take(suspects);
-    let (place, about) = suspects.find(|(_, about)| about.uid() != me)?;
-    let owner = account(about.uid());
+        .map_while(|culprit| Some((*culprit, fs::metadata(culprit).ok()?)));
+    let visible: Vec<(&Path, Metadata)> = visible.collect();
+    // If the file exists, the denied operation may have been to replace it, which depends on its directory.
+    let suspects = if visible.len() == ancestors.len() { 2 } else { 1 };
+    let mut suspects = visible.iter().rev().take(suspects);
+    let (culprit, metadata) = suspects.find(|(_, metadata)| metadata.uid() != own_uid)?;
+    let owner = account(metadata.uid());
     Some(format!(
         "{} belongs to {owner} (mode {:04o}), but this process runs as {}: run the same command as {owner}",
-        place.display(),
-        about.permissions().mode() & 0o7777,
-        account(me)
+        culprit.display(),
+        metadata.permissions().mode() & 0o7777,
+        account(own_uid)
     ))
 }
 
-/// An account's name, or its number where it has none here.
+/// A user's name, or the UID if it has no name on this host.
 fn account(uid: u32) -> String {
     let accounts = Accounts::read(Accounts::USERS).unwrap_or_default();
     accounts.name(uid).map_or_else(
@@ -56,7 +56,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mine = dir.path().join("none/file");
         let me = rustix::process::geteuid();
-        // Whoever runs this owns the directory and not the root of the file system, or is root and owns both.
+        // A normal user owns the directory but not `/`; root owns both.
         assert_eq!(keeper(&mine), None);
         assert_eq!(keeper(Path::new("/none")).is_none(), me.is_root());
     }

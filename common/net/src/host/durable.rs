@@ -1,4 +1,4 @@
-//! Small files that must survive a power cut, and directories that others may not enter.
+//! Crash-safe writes and bounded reads of small files, and creation of private directories.
 
 use crate::error::{NetError, Result};
 use holdfast_core::text;
@@ -17,11 +17,11 @@ pub const PRIVATE_FILE: u32 = 0o600;
     clippy::disallowed_methods,
     reason = "this is a durable helper: the directory is synced below"
 )]
-/// Replaces a file so that after any crash it holds either the old or the new bytes, whole: temporary file
-/// in the same directory, fdatasync, rename, fsync of the directory.
+/// Replaces a file atomically, so that after a crash it has either the old or the new content. It writes a temporary
+/// file in the same directory, calls fdatasync, renames it, and syncs the directory.
 ///
 /// # Errors
-/// `Io` or `NoSpace`; the old file is then untouched unless the very last directory sync failed.
+/// `Io` or `NoSpace`. The old file is then unchanged, unless only the final directory sync failed.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     let temporary = temporary_beside(path)?;
     let written = (|| {
@@ -36,7 +36,7 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
         fs::rename(&temporary, path)
     })();
     if let Err(error) = written {
-        // Best effort: the name is random, so a leftover is only untidy.
+        // Best effort: the name is random, so a leftover file is harmless.
         let _ = fs::remove_file(&temporary);
         return Err(NetError::file("write", path)(error));
     }
@@ -46,7 +46,7 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
 /// Creates a file that must not exist yet, and syncs it and its directory.
 ///
 /// # Errors
-/// `Conflict` when it exists; `Io` or `NoSpace` otherwise, and then nothing is left behind.
+/// `Conflict` if the file exists. Otherwise `Io` or `NoSpace`, and no file is left behind.
 pub fn create(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
@@ -64,7 +64,7 @@ pub fn create(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     sync_parent(path)
 }
 
-/// Gives a new file its mode where others need it: this process' umask keeps them out.
+/// Sets a new file's mode if it grants access to group or others, which this process's umask would have removed.
 fn open_to_others(file: &File, mode: u32) -> std::io::Result<()> {
     if mode & 0o077 == 0 {
         return Ok(());
@@ -72,10 +72,11 @@ fn open_to_others(file: &File, mode: u32) -> std::io::Result<()> {
     file.set_permissions(fs::Permissions::from_mode(mode))
 }
 
-/// Creates a directory and its parents, mode 0700, and syncs the parent of each that is made, and of the last in any case.
+/// Creates a directory and its ancestors with mode 0700. Syncs the parent of each new directory, and always the parent
+/// of `path`.
 ///
 /// # Errors
-/// `Io` when it cannot be made.
+/// `Io` if a directory cannot be created.
 pub fn create_private_dir(path: &Path) -> Result<()> {
     let parent = parent(path);
     if !parent.exists() {
@@ -92,7 +93,7 @@ pub fn create_private_dir(path: &Path) -> Result<()> {
 /// Reads a whole file of at most `max` bytes.
 ///
 /// # Errors
-/// `NotFound` or `Io`; `TooLarge` when it is longer.
+/// `NotFound` or `Io`; `TooLarge` if the file is longer.
 pub fn read(path: &Path, max: usize) -> Result<Vec<u8>> {
     let file = File::open(path).map_err(NetError::file("open", path))?;
     let mut bytes = Vec::new();
@@ -108,15 +109,15 @@ pub fn read(path: &Path, max: usize) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a whole text file of at most `max` bytes, however a person saved it ([`text::decode`]).
+/// Reads a whole text file of at most `max` bytes, in any supported encoding ([`text::decode`]).
 ///
 /// # Errors
-/// As [`read`]; `Invalid` for another encoding, with the line.
+/// As [`read`]; `Invalid`, with the line number, for another encoding.
 pub fn read_text(path: &Path, max: usize) -> Result<Zeroizing<String>> {
     let bytes = Zeroizing::new(read(path, max)?);
     match text::decode(&bytes) {
         Ok(text) => Ok(Zeroizing::new(text.into_owned())),
-        Err(why) => Err(NetError::Invalid(format!("{}: {why}", path.display()))),
+        Err(error) => Err(NetError::Invalid(format!("{}: {error}", path.display()))),
     }
 }
 

@@ -1,25 +1,25 @@
-//! Messages to the service manager (systemd's NOTIFY_SOCKET); without one they do nothing.
+//! Notifications to the service manager (systemd's `NOTIFY_SOCKET`). Without a service manager they have no effect.
 
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
-/// The service is up.
+/// Reports that the service is ready.
 pub fn ready() {
     send(&[NotifyState::Ready]);
 }
 
-/// The service is on its way down.
+/// Reports that the service is stopping.
 pub fn stopping() {
     send(&[NotifyState::Stopping]);
 }
 
-/// One line for `systemctl status`.
+/// Sets the status line that `systemctl status` shows.
 pub fn status(text: &str) {
     send(&[NotifyState::Status(text)]);
 }
 
-/// Sends signs of life at half the interval that the manager asked for (WATCHDOG_USEC), as long as `alive` says so.
-/// The task runs on the same runtime as everything else: a runtime that is stuck stops them too.
+/// Sends watchdog pings at half the interval that the manager requested (`WATCHDOG_USEC`), while `alive` returns true.
+/// The task runs on the main runtime, so a stuck runtime also stops the pings.
 pub fn spawn_watchdog(stop: CancellationToken, alive: impl Fn() -> bool + Send + 'static) {
     let Some(interval) = sd_notify::watchdog_enabled() else {
         return;

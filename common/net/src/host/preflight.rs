@@ -1,4 +1,4 @@
-//! What a service needs before it can start, looked at without changing anything: for `run --check`.
+//! Read-only checks of a service's prerequisites, for `run --check`.
 
 use crate::error::{NetError, Result};
 use rustix::{
@@ -7,21 +7,21 @@ use rustix::{
 };
 use std::{fs, io, net::TcpListener, path::Path};
 
-/// Whether this process could make files in a directory, or the directory itself where it is missing.
+/// Checks that this process can create files in a directory, or create the directory if it is missing.
 ///
 /// # Errors
-/// `Invalid` with what helps when it could not.
+/// `Invalid`, with a hint on how to fix the problem.
 pub fn check_writable(dir: &Path) -> Result<()> {
-    let refused = |why: &dyn std::fmt::Display, help: String| {
+    let refused = |reason: &dyn std::fmt::Display, help: String| {
         let user = rustix::process::geteuid().as_raw();
         NetError::Invalid(format!(
-            "{} is not writable by user {user} ({why}){help}",
+            "{} is not writable by user {user} ({reason}){help}",
             dir.display()
         ))
     };
     for existing in dir.ancestors() {
         match fs::metadata(existing) {
-            Ok(about) if !about.is_dir() => {
+            Ok(metadata) if !metadata.is_dir() => {
                 return Err(refused(&"not a directory", format!(": {}", existing.display())));
             }
             Ok(_) => {
@@ -35,7 +35,7 @@ pub fn check_writable(dir: &Path) -> Result<()> {
     Err(refused(&"no such directory", String::new()))
 }
 
-/// What lets a service write to a directory.
+/// Returns a hint on how to make a directory writable for the service.
 fn help(dir: &Path, errno: Errno) -> String {
     let dir = dir.display();
     match errno {
@@ -51,17 +51,18 @@ fn help(dir: &Path, errno: Errno) -> String {
     }
 }
 
-/// Whether this process could listen at an address (`host:port`) now.
+/// Checks that this process can listen on an address (`host:port`) now.
 ///
 /// # Errors
-/// `Io` as the service itself would meet it.
+/// The `Io` error that the service itself would get.
 pub fn check_listen(address: &str) -> Result<()> {
     TcpListener::bind(address)
         .map(drop)
         .map_err(NetError::io(format!("listen on {address}")))
 }
 
-/// Whether a process holds a lock file: the service runs, and what it has taken is no obstacle.
+/// Whether a process holds a lock file. If so, the service is running, and the resources that it occupies are not a
+/// conflict.
 #[must_use]
 pub fn is_locked(path: &Path) -> bool {
     let Ok(file) = fs::File::open(path) else {

@@ -1,4 +1,4 @@
-//! Configuration files: TOML, however a person saved it, and errors that say what to write instead.
+//! Loads TOML configuration files in any supported text encoding, with error messages that suggest a correction.
 
 use crate::{
     error::{NetError, Result},
@@ -8,21 +8,21 @@ use holdfast_core::{nearest_in, text};
 use serde::de::DeserializeOwned;
 use std::path::Path;
 
-/// Longest configuration file: a thousand times what anybody writes.
+/// Maximum size of a configuration file, about a thousand times the usual size.
 const FILE_MAX: usize = 1 << 20;
 
 /// Reads a configuration file.
 ///
 /// # Errors
-/// `Invalid` with file, line and what is wrong; `NotFound`, `TooLarge` or `Io`.
+/// `Invalid` with the file, the line and the problem; `NotFound`, `TooLarge` or `Io`.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let text = durable::read_text(path, FILE_MAX)?;
-    parse(&text).map_err(|why| NetError::Invalid(format!("{}: {why}", path.display())))
+    parse(&text).map_err(|message| NetError::Invalid(format!("{}: {message}", path.display())))
 }
 
 fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let error = match toml::from_str(text) {
-        Ok(read) => return Ok(read),
+        Ok(settings) => return Ok(settings),
         Err(error) => error,
     };
     let fails_at = |text: &str| {
@@ -30,22 +30,22 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         let at = error.span().map_or(text.len(), |span| span.start);
         Some(text::line_at(text.as_bytes().get(..at).unwrap_or_default()))
     };
-    let why = reason(&error, text);
-    Err(match (text::misprint(text, fails_at), nearest_in(&why)) {
+    let message = reason(&error, text);
+    Err(match (text::misprint(text, fails_at), nearest_in(&message)) {
         (Some(misprint), _) => format!("{misprint}: retype it"),
-        (None, Some(known)) => format!("{why}; did you mean `{known}`?"),
-        (None, None) => why,
+        (None, Some(known)) => format!("{message}; did you mean `{known}`?"),
+        (None, None) => message,
     })
 }
 
-/// What is wrong, and where. The library would show the whole line, and the value that has the wrong type: both may hold a password, or an
-/// address that is one.
+/// Describes a parse error and its position. The library's own message quotes the whole line and any value of the wrong
+/// type, and both may contain a password or a secret URL.
 fn reason(error: &toml::de::Error, text: &str) -> String {
-    let mut why = String::new();
+    let mut message = String::new();
     if let Some(before) = error.span().and_then(|span| text.get(..span.start)) {
         let column = 1 + before.chars().rev().take_while(|char| *char != '\n').count();
-        why = format!("line {}, column {column}: ", text::line_at(before.as_bytes()));
-        // The setting whose value begins there.
+        message = format!("line {}, column {column}: ", text::line_at(before.as_bytes()));
+        // Name the setting if the error is at the start of its value.
         let line = before.rsplit('\n').next().unwrap_or_default();
         let is_name = |char: char| char.is_ascii_alphanumeric() || "_-.".contains(char);
         if let Some((name, "")) = line
@@ -54,11 +54,11 @@ fn reason(error: &toml::de::Error, text: &str) -> String {
             && !name.is_empty()
             && name.chars().all(is_name)
         {
-            why.push_str(&format!("{name}: "));
+            message.push_str(&format!("{name}: "));
         }
     }
     let mut parts = error.message().trim_end().split("string \"");
-    why.push_str(parts.next().unwrap_or_default());
+    message.push_str(parts.next().unwrap_or_default());
     for part in parts {
         let mut is_escaped = false;
         let end = part.find(|char| {
@@ -66,10 +66,10 @@ fn reason(error: &toml::de::Error, text: &str) -> String {
             is_escaped = char == '\\' && !is_escaped;
             ends
         });
-        why.push_str("string");
-        why.push_str(end.map_or("", |end| &part[end + 1..]));
+        message.push_str("string");
+        message.push_str(end.map_or("", |end| &part[end + 1..]));
     }
-    why
+    message
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
     fn mistakes_are_told_with_line_and_remedy() {
         let good = "name = 'a'\r\nallow = [\"/srv\"]\r\n";
         assert_eq!(parse::<Settings>(good).unwrap().allow, ["/srv"]);
-        for (text, told) in [
+        for (text, expected) in [
             (
                 "name = 'a'\nalow = []\n",
                 &["line 2", "did you mean `allow`?"][..],
@@ -106,9 +106,12 @@ mod tests {
             ),
             ("name = 'a'\nallow = ['hidden'\n", &["line "]),
         ] {
-            let why = parse::<Settings>(text).unwrap_err();
-            assert!(told.iter().all(|told| why.contains(told)), "{why}");
-            assert!(!why.contains("hid") && !why.contains("den"), "{why}");
+            let message = parse::<Settings>(text).unwrap_err();
+            assert!(
+                expected.iter().all(|expected| message.contains(expected)),
+                "{message}"
+            );
+            assert!(!message.contains("hid") && !message.contains("den"), "{message}");
         }
     }
 }

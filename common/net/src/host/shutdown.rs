@@ -1,21 +1,21 @@
-//! Signals to a service: orderly shutdown on SIGTERM and SIGINT, settings read again on SIGHUP.
+//! Signal handling for services: graceful shutdown on SIGTERM and SIGINT, and configuration reload on SIGHUP.
 
 use crate::error::{NetError, Result};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Exit code of a program that a second signal ends at once.
+/// Exit code after a second signal forces an immediate exit.
 const INTERRUPTED: i32 = 130;
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "a second signal asks to end at once, wherever the program is stuck"
+    reason = "a second signal must exit immediately, even if the program is stuck"
 )]
-/// A token that is cancelled by the first SIGTERM or SIGINT; the second ends the process at once, for an operator
-/// who does not want to wait. Whatever is durable by then stays so.
+/// Returns a token that the first SIGTERM or SIGINT cancels. A second signal exits the process immediately, for an
+/// operator who does not want to wait. Data that is durable by then is unaffected.
 ///
 /// # Errors
-/// `Io` when the system refuses the handlers.
+/// `Io` if the handlers cannot be installed.
 pub fn on_signals() -> Result<CancellationToken> {
     let mut terminate = signal(SignalKind::terminate()).map_err(NetError::io("watch for SIGTERM"))?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(NetError::io("watch for SIGINT"))?;
@@ -37,10 +37,11 @@ pub fn on_signals() -> Result<CancellationToken> {
     Ok(token)
 }
 
-/// Receives each SIGHUP, by which services are told to read their settings again. From this call on, none ends the process.
+/// Returns a stream of SIGHUP signals, which ask a service to reload its configuration. After this call, SIGHUP no
+/// longer terminates the process.
 ///
 /// # Errors
-/// `Io` when the system refuses the handler.
+/// `Io` if the handler cannot be installed.
 pub fn on_reload() -> Result<Signal> {
     signal(SignalKind::hangup()).map_err(NetError::io("watch for SIGHUP"))
 }

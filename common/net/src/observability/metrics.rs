@@ -1,4 +1,4 @@
-//! Prometheus metrics over plain HTTP on a loopback address: the one listener without TLS.
+//! Serves Prometheus metrics over plain HTTP on a loopback address. This is the only listener without TLS.
 
 mod text_format;
 
@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 const PREFIX: &str = "holdfast";
 const OPEN_METRICS: &str = "application/openmetrics-text";
 
-/// Where metrics are served.
+/// Parses the listen address for metrics.
 ///
 /// # Errors
-/// `Invalid` for an address that others could reach.
+/// `Invalid` if the address is malformed or not a loopback address.
 pub fn address(listen: &str) -> Result<SocketAddr> {
     let address: SocketAddr = listen.parse().map_err(|_| {
         NetError::Invalid(format!(
@@ -54,7 +54,7 @@ impl fmt::Debug for Metrics {
 }
 
 impl Metrics {
-    /// Registers metrics; the registry is locked only meanwhile.
+    /// Registers metrics. The registry is locked only while `register` runs.
     pub fn register<T>(&self, register: impl FnOnce(&mut Registry) -> T) -> T {
         register(&mut self.0.lock())
     }
@@ -67,17 +67,18 @@ impl Metrics {
     /// All metrics in OpenMetrics text form.
     ///
     /// # Errors
-    /// `Internal` when a metric cannot be written.
+    /// `Internal` if a metric cannot be encoded.
     pub fn encode(&self) -> Result<String> {
         let mut text = String::new();
         encode(&mut text, &self.0.lock()).map_err(NetError::internal("write metrics"))?;
         Ok(text)
     }
 
-    /// Serves `/metrics` on a loopback address until told to stop; answers with the bound address at once.
+    /// Serves `/metrics` on a loopback address in the background until `shutdown` is cancelled. Returns the bound
+    /// address.
     ///
     /// # Errors
-    /// `Invalid` for an address that others could reach; `Io` when it is taken.
+    /// `Invalid` if it is not a loopback address; `Io` if it is in use.
     pub async fn serve(&self, listen: &str, shutdown: CancellationToken) -> Result<SocketAddr> {
         let address = address(listen)?;
         let listener = TcpListener::bind(address)
@@ -100,22 +101,22 @@ impl Metrics {
         Ok(bound)
     }
 
-    /// In the form that is asked for. Whoever names none reads the older one.
+    /// Responds in the format that the `Accept` header requests; by default, the older Prometheus text format.
     fn answer(&self, headers: &HeaderMap) -> axum::response::Response {
         let accepted = headers
             .get_all(header::ACCEPT)
             .iter()
             .filter_map(|value| value.to_str().ok());
         let accepted: Vec<&str> = accepted.collect();
-        let is_open = wants_open_metrics(&accepted.join(","));
-        let content_type = if is_open {
+        let is_open_metrics = wants_open_metrics(&accepted.join(","));
+        let content_type = if is_open_metrics {
             "application/openmetrics-text; version=1.0.0; charset=utf-8"
         } else {
             "text/plain; version=0.0.4; charset=utf-8"
         };
         match self.encode() {
             Ok(text) => {
-                let text = if is_open {
+                let text = if is_open_metrics {
                     text
                 } else {
                     text_format::of_open_metrics(&text)
@@ -127,7 +128,7 @@ impl Metrics {
     }
 }
 
-/// Whether `Accept` names OpenMetrics, and does not like plain text better.
+/// Whether `Accept` lists OpenMetrics and does not prefer plain text.
 fn wants_open_metrics(accept: &str) -> bool {
     let weight = |wanted: &str| {
         let weights = accept.split(',').filter_map(|choice| {

@@ -1,4 +1,4 @@
-//! Logs to standard error, spans to an OpenTelemetry collector.
+//! Sets up logging to standard error and the export of spans to an OpenTelemetry collector.
 
 mod environment;
 mod exporter;
@@ -28,13 +28,13 @@ use tracing_subscriber::{
     EnvFilter, Layer as _, filter::filter_fn, layer::SubscriberExt as _, util::SubscriberInitExt as _,
 };
 
-/// Names the variable that sets what is logged, as in `info,holdfast_agent=debug`.
+/// The environment variable that sets the log filter, such as `info,holdfast_agent=debug`.
 pub const LOG_VARIABLE: &str = "HOLDFAST_LOG";
-/// Systemd names the stream here that leads to its journal: device and inode.
+/// The variable in which systemd passes the device and inode of the journal stream.
 const JOURNAL_VARIABLE: &str = "JOURNAL_STREAM";
-/// Longest wait for the last export when a service stops.
+/// Timeout for the final export when a service stops.
 const SERVICE_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for a command, whose user is waiting.
+/// Timeout for the final export of a command. It is shorter because a user is waiting.
 const COMMAND_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 const PROCESS: Environment<fn(&str) -> Option<String>> = Environment(|name| std::env::var(name).ok());
 
@@ -42,22 +42,23 @@ const PROCESS: Environment<fn(&str) -> Option<String>> = Environment(|name| std:
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TelemetryConfig {
-    /// Form of the log.
+    /// The log format.
     #[serde(default)]
     pub log: LogForm,
-    /// Where spans go: an OTLP/gRPC collector, for example `http://127.0.0.1:4317`.
+    /// The OTLP/gRPC collector that receives spans, for example `http://127.0.0.1:4317`.
     pub otlp_endpoint: Option<String>,
-    /// Where `/metrics` is served: a loopback address.
+    /// The loopback address on which `/metrics` is served.
     pub metrics_listen: Option<String>,
-    /// What is logged unless HOLDFAST_LOG says otherwise; `info` by default.
+    /// The log filter, unless `HOLDFAST_LOG` is set. The default is `info`.
     pub level: Option<String>,
 }
 
-/// Form of the log.
+/// The log format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogForm {
-    /// For people, with times; where standard error leads to systemd's journal, as [`LogForm::Journald`].
+    /// Human-readable, with timestamps. Acts as [`LogForm::Journald`] if standard error is connected to systemd's
+    /// journal.
     #[default]
     Console,
     /// One JSON object per line.
@@ -66,7 +67,7 @@ pub enum LogForm {
     Journald,
 }
 
-/// Keeps the exporter; shut it down before the program ends, or the last spans are lost.
+/// Keeps the exporter running. Shut it down before the program exits, or the last spans are lost.
 #[must_use = "spans are exported as long as the guard lives"]
 pub struct Guard {
     provider: Option<SdkTracerProvider>,
@@ -80,7 +81,7 @@ impl fmt::Debug for Guard {
 }
 
 impl Guard {
-    /// Sends what is left, in bounded time.
+    /// Exports the remaining spans, with a timeout.
     pub async fn shutdown(self) {
         let Some(provider) = self.provider else { return };
         let timeout = self.flush_timeout;
@@ -91,10 +92,10 @@ impl Guard {
     }
 }
 
-/// Sets up the process's log and, if the configuration has an endpoint, the export of spans.
+/// Sets up logging and, if the configuration has an endpoint, the export of spans.
 ///
 /// # Errors
-/// `Invalid` when a filter or endpoint makes no sense; `Conflict` when called twice.
+/// `Invalid` if the filter or endpoint is invalid; `Conflict` if called twice.
 pub fn init(config: &TelemetryConfig, service: &str) -> Result<Guard> {
     match config.otlp_endpoint {
         Some(_) => init_service(config, service),
@@ -102,26 +103,26 @@ pub fn init(config: &TelemetryConfig, service: &str) -> Result<Guard> {
     }
 }
 
-/// As [`init`], for services: spans are exported also where only OpenTelemetry's own variables name a collector.
+/// Like [`init`], for services: spans are also exported if only the standard OpenTelemetry variables name a collector.
 ///
 /// # Errors
-/// As [`init`]. What is wrong with such variables is only logged: they may be meant for all services of a host.
+/// Same as [`init`]. Errors in those variables are only logged, because they may be meant for all services of a host.
 pub fn init_service(config: &TelemetryConfig, service: &str) -> Result<Guard> {
     start(config, service, RetryPolicy::recommended(), SERVICE_FLUSH_TIMEOUT)
 }
 
-/// As [`init_service`], for a command: a failed export is not retried, and the last one is awaited only briefly.
+/// Like [`init_service`], for a command: a failed export is not retried, and the final one is awaited only briefly.
 ///
 /// # Errors
-/// As [`init_service`].
+/// Same as [`init_service`].
 pub fn init_command(config: &TelemetryConfig, program: &str) -> Result<Guard> {
     start(config, program, RetryPolicy::disabled(), COMMAND_FLUSH_TIMEOUT)
 }
 
-/// Whether [`init_service`] would accept a configuration.
+/// Checks that [`init_service`] would accept a configuration.
 ///
 /// # Errors
-/// As [`init`].
+/// Same as [`init`].
 pub fn check(config: &TelemetryConfig) -> Result<()> {
     filter(config)?;
     match &config.otlp_endpoint {
@@ -226,7 +227,7 @@ const QUIET_LIBRARIES: [(&str, &str); 4] = [
     ("opentelemetry", "off"),
 ];
 
-/// What is logged.
+/// Builds the log filter from the environment, the configuration or the default.
 fn filter(config: &TelemetryConfig) -> Result<EnvFilter> {
     let text = std::env::var(LOG_VARIABLE).ok().filter(|text| !text.is_empty());
     let text = text
@@ -244,15 +245,15 @@ fn filter(config: &TelemetryConfig) -> Result<EnvFilter> {
     })
 }
 
-/// Whether standard error leads to systemd's journal. The variable alone does not say so: programs that a service starts with
-/// their output elsewhere inherit it.
+/// Whether standard error is connected to systemd's journal. The variable alone does not prove it, because child
+/// processes with redirected output inherit it.
 fn writes_to_journal() -> bool {
     let Ok(journal) = std::env::var(JOURNAL_VARIABLE) else {
         return false;
     };
     let stream = io::stderr().as_fd().try_clone_to_owned();
-    let about = stream.and_then(|stream| File::from(stream).metadata());
-    about.is_ok_and(|about| journal == format!("{}:{}", about.dev(), about.ino()))
+    let metadata = stream.and_then(|stream| File::from(stream).metadata());
+    metadata.is_ok_and(|metadata| journal == format!("{}:{}", metadata.dev(), metadata.ino()))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! W3C trace context through gRPC metadata and job offers, so that one backup is one trace.
+//! Propagates W3C trace context through gRPC metadata and job offers, so that one backup produces one trace.
 
 mod call;
 
@@ -18,7 +18,7 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 const TRACEPARENT: &str = "traceparent";
 /// A traceparent of version 00 has 55 characters; later versions may be longer, but not by much.
 const TRACEPARENT_MAX: usize = 128;
-/// Most characters of an error message in a span.
+/// Maximum number of characters of an error message in a span.
 const MESSAGE_MAX: usize = 1024;
 
 /// Puts the current span's context into every call.
@@ -54,8 +54,8 @@ pub fn current_traceparent() -> String {
     carrier.0.remove(TRACEPARENT).unwrap_or_default()
 }
 
-/// Makes a span, before it is first entered, a child of the remote one that a traceparent names.
-/// An empty or malformed text changes nothing: traces are never a reason to refuse work.
+/// Makes `span` a child of the remote span that `traceparent` identifies. Call it before the span is first entered. An
+/// empty or malformed value is ignored, because tracing must never make a request fail.
 pub fn set_parent(span: &Span, traceparent: &str) {
     if traceparent.is_empty() || traceparent.len() > TRACEPARENT_MAX {
         return;
@@ -63,7 +63,7 @@ pub fn set_parent(span: &Span, traceparent: &str) {
     let carrier = Carrier(HashMap::from([(TRACEPARENT.to_owned(), traceparent.to_owned())]));
     let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &carrier);
     if parent.span().span_context().is_valid() {
-        // Fails only where no trace is recorded.
+        // This fails only if no trace is being recorded.
         let _ = span.set_parent(parent);
     }
 }

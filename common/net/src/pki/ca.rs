@@ -1,4 +1,4 @@
-//! The two certificate authorities and the leaves they make.
+//! The root and issuing certificate authorities, and the issuing of leaf certificates.
 
 use super::{host_names::HostNames, identity_file::ends_at};
 use crate::{
@@ -19,19 +19,20 @@ use std::{
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The root stays in the recovery kit; it must outlive what it protects.
+/// The root is kept in the recovery kit and must outlive the data that it protects.
 pub(crate) const ROOT_LIFETIME: Duration = DAY.saturating_mul(20 * 365);
 const ISSUING_LIFETIME: Duration = DAY.saturating_mul(5 * 365);
 const LEAF_LIFETIME: Duration = DAY.saturating_mul(90);
 const ADMIN_LIFETIME: Duration = DAY.saturating_mul(365);
-/// Hosts whose clocks are a little behind accept fresh certificates at once.
+/// Certificates are backdated by this much, so that hosts with slightly slow clocks accept them immediately.
 const BACKDATED: Duration = Duration::from_secs(600);
 /// Length of an uncompressed P-256 point.
 const P256_POINT_LEN: usize = 65;
-/// A request holds a key and a signature: a few hundred bytes.
+/// Maximum size of a certificate request. A request holds a key and a signature, which take a few hundred bytes.
 const REQUEST_MAX: usize = 8 * 1024;
 
-/// BLAKE3 of a root certificate: how a joining host recognises its cluster. Shown as 64 hexadecimal digits.
+/// The BLAKE3 hash of a root certificate, by which a joining host recognises its cluster. Displayed as 64 hexadecimal
+/// digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
 
@@ -65,7 +66,8 @@ impl FromStr for Fingerprint {
     }
 }
 
-/// The offline root: made by `init`, kept in the recovery kit, used to make admins and issuing CAs.
+/// The offline root CA. It is created by `init`, kept in the recovery kit, and signs admin certificates and issuing
+/// CAs.
 #[derive(Clone)]
 pub struct RootCa {
     certificate: CertificateDer<'static>,
@@ -73,10 +75,10 @@ pub struct RootCa {
 }
 
 impl RootCa {
-    /// A fresh root for a cluster.
+    /// Generates a new root CA for a cluster.
     ///
     /// # Errors
-    /// `Internal` when the library cannot make one.
+    /// `Internal` if key or certificate generation fails.
     pub fn generate(cluster: ClusterId, now: SystemTime) -> Result<Self> {
         let key = TlsKey::generate()?;
         let params = ca_params(&format!("Holdfast root {cluster}"), now, ROOT_LIFETIME, 1)?;
@@ -89,16 +91,16 @@ impl RootCa {
         })
     }
 
-    /// Puts a stored root together again.
+    /// Reassembles a stored root CA.
     ///
     /// # Errors
-    /// `Invalid` when the key is not the certificate's.
+    /// `Invalid` if the key does not match the certificate.
     pub fn from_parts(certificate: CertificateDer<'static>, key: TlsKey) -> Result<Self> {
         check_key_belongs(&certificate, &key)?;
         Ok(Self { certificate, key })
     }
 
-    /// The root certificate: what everyone trusts.
+    /// The root certificate, which is the trust anchor of the whole cluster.
     #[must_use]
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
@@ -110,20 +112,20 @@ impl RootCa {
         &self.key
     }
 
-    /// A new issuing CA under this root.
+    /// Creates an issuing CA signed by this root.
     ///
     /// # Errors
-    /// `Internal` when the library cannot make one.
+    /// `Internal` if key or certificate generation fails.
     pub fn make_issuing_ca(&self, cluster: ClusterId, now: SystemTime) -> Result<IssuingCa> {
         let key = TlsKey::generate()?;
         let certificate = self.certify_issuing_ca(cluster, &key.certificate_request()?, now)?;
         IssuingCa::from_parts(certificate, key, self.certificate.clone(), cluster)
     }
 
-    /// The certificate of an issuing CA whose key stays where the request was made.
+    /// Signs the certificate of an issuing CA whose private key stays with the requester.
     ///
     /// # Errors
-    /// `Invalid` when the request is malformed or not signed by its key.
+    /// `Invalid` if the request is malformed or not signed by its key.
     pub fn certify_issuing_ca(
         &self,
         cluster: ClusterId,
@@ -138,10 +140,10 @@ impl RootCa {
         Ok(certificate.into())
     }
 
-    /// An admin's certificate chain (the leaf alone) for the key of a certificate request.
+    /// Issues an admin's certificate chain (only the leaf) for the key in a certificate request.
     ///
     /// # Errors
-    /// `Invalid` when the request is malformed or not signed by its key; `Denied` for another role.
+    /// `Invalid` if the request is malformed or not signed by its key; `Denied` for any other role.
     pub fn issue_admin(
         &self,
         identity: &Identity,
@@ -175,7 +177,7 @@ impl fmt::Debug for RootCa {
     }
 }
 
-/// The controllers' CA: makes agents, controllers and users, never admins.
+/// The controllers' CA. It issues agent, controller and user certificates, but never admin certificates.
 #[derive(Clone)]
 pub struct IssuingCa {
     certificate: CertificateDer<'static>,
@@ -185,10 +187,10 @@ pub struct IssuingCa {
 }
 
 impl IssuingCa {
-    /// Puts a stored CA together again.
+    /// Reassembles a stored issuing CA.
     ///
     /// # Errors
-    /// `Invalid` when the key is not the certificate's.
+    /// `Invalid` if the key does not match the certificate.
     pub fn from_parts(
         certificate: CertificateDer<'static>,
         key: TlsKey,
@@ -216,18 +218,20 @@ impl IssuingCa {
         &self.key
     }
 
-    /// The root above it.
+    /// The root certificate that signed this CA.
     #[must_use]
     pub fn root(&self) -> &CertificateDer<'static> {
         &self.root
     }
 
-    /// A certificate chain for the key of a request (PKCS#10, DER); everything else in the request is ignored.
-    /// Agents get leaf and CA; controllers the root as well, which joining hosts compare with its fingerprint. None outlives the CA.
+    /// Issues a certificate chain for the key in a request (PKCS#10, DER). The rest of the request is ignored.
+    ///
+    /// Agents get the leaf and the CA certificate. Controllers also get the root, which joining hosts compare with its
+    /// fingerprint. No certificate outlives the CA.
     ///
     /// # Errors
-    /// `Invalid` when the request is malformed or not signed by its key; `Denied` for an admin or another cluster; `Unavailable` when
-    /// the CA has ended.
+    /// `Invalid` if the request is malformed or not signed by its key; `Denied` for an admin, a user or another
+    /// cluster; `Unavailable` if the CA has expired.
     pub fn issue(
         &self,
         identity: &Identity,
@@ -237,10 +241,10 @@ impl IssuingCa {
         self.issue_for_hosts(identity, &HostNames::default(), request, now)
     }
 
-    /// As [`Self::issue`]. A controller's certificate is also valid for `hosts`.
+    /// Like [`Self::issue`], but a controller's certificate is also valid for `hosts`.
     ///
     /// # Errors
-    /// As [`Self::issue`].
+    /// Same as [`Self::issue`].
     pub fn issue_for_hosts(
         &self,
         identity: &Identity,
@@ -280,10 +284,10 @@ impl IssuingCa {
         Ok(chain)
     }
 
-    /// A user's certificate and this CA's. The certificate does not outlive the CA.
+    /// Issues a user's certificate and returns it with this CA's certificate. It does not outlive the CA.
     ///
     /// # Errors
-    /// As [`Self::issue`]; `Denied` for another role.
+    /// Same as [`Self::issue`]; `Denied` for any other role.
     pub fn issue_user(
         &self,
         identity: &Identity,
@@ -345,7 +349,7 @@ fn common_params(name: &str, (from, until): (SystemTime, SystemTime)) -> Result<
     Ok(params)
 }
 
-/// Makes a leaf without checking whether its issuer may.
+/// Issues a leaf certificate without checking whether the issuer is allowed to.
 pub(crate) fn issue_leaf(
     identity: &Identity,
     hosts: &HostNames,
@@ -378,7 +382,7 @@ pub(crate) fn issue_leaf(
     Ok(certificate.into())
 }
 
-/// Checks a request's signature and the kind of its key; nothing else in it counts.
+/// Parses a certificate request and checks its signature and key type. Its other contents are ignored.
 fn read_request(request: &[u8]) -> Result<CertificateSigningRequestParams> {
     if request.len() > REQUEST_MAX {
         return Err(NetError::TooLarge(format!(
@@ -396,7 +400,8 @@ fn read_request(request: &[u8]) -> Result<CertificateSigningRequestParams> {
     Ok(request)
 }
 
-/// Refuses a key that is not the certificate's: better at start than at the first handshake.
+/// Rejects a key that does not match the certificate, so that the error appears at startup instead of in the first
+/// handshake.
 pub(crate) fn check_key_belongs(certificate: &CertificateDer<'_>, key: &TlsKey) -> Result<()> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
         .map_err(|e| NetError::Invalid(format!("read a certificate: {e}")))?;

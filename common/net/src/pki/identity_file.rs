@@ -1,4 +1,4 @@
-//! A certificate chain with its key: what one program is on the wire, in memory and as a file.
+//! A program's TLS identity (certificate chain and private key), and the PEM file that stores it.
 
 use super::{ca::check_key_belongs, host_names::HostNames};
 use crate::{
@@ -17,10 +17,10 @@ use std::{
 use x509_parser::{certificate::X509Certificate, time::ASN1Time};
 use zeroize::Zeroizing;
 
-/// A chain of at most four certificates and a key.
+/// Maximum size of an identity file, which holds at most four certificates and a key.
 const FILE_MAX: usize = 64 * 1024;
 
-/// Chain (leaf first) and private key.
+/// A certificate chain (leaf first) and its private key.
 #[derive(Clone)]
 pub struct TlsIdentity {
     chain: Vec<CertificateDer<'static>>,
@@ -29,10 +29,11 @@ pub struct TlsIdentity {
 }
 
 impl TlsIdentity {
-    /// Puts chain and key together.
+    /// Combines a chain with its key.
     ///
     /// # Errors
-    /// `Invalid` when the chain is empty or the key is not the leaf's; `Untrusted` when the leaf names nobody.
+    /// `Invalid` if the chain is empty or the key does not match the leaf; `Untrusted` if the leaf contains no
+    /// identity.
     pub fn new(chain: Vec<CertificateDer<'static>>, key: TlsKey) -> Result<Self> {
         let leaf = chain
             .first()
@@ -42,21 +43,21 @@ impl TlsIdentity {
         Ok(Self { chain, key, identity })
     }
 
-    /// Puts together what a controller answered to a certificate request.
+    /// Builds an identity from the DER chain that a controller returned for a certificate request.
     ///
     /// # Errors
-    /// As [`TlsIdentity::new`].
+    /// Same as [`TlsIdentity::new`].
     pub fn from_der_chain(chain: Vec<Vec<u8>>, key: TlsKey) -> Result<Self> {
         Self::new(chain.into_iter().map(CertificateDer::from).collect(), key)
     }
 
-    /// Who the leaf says we are.
+    /// The identity named in the leaf certificate.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Leaf first.
+    /// The certificate chain, leaf first.
     #[must_use]
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
@@ -77,28 +78,29 @@ impl TlsIdentity {
         &self.key
     }
 
-    /// When a new certificate should be fetched: at two thirds of this one's life.
+    /// Returns when the certificate should be renewed: after two thirds of its lifetime.
     ///
     /// # Errors
-    /// `Untrusted` when the leaf is malformed.
+    /// `Untrusted` if the leaf is malformed.
     pub fn renew_at(&self) -> Result<SystemTime> {
         let (from, to) = self.validity()?;
         let life = to.duration_since(from).unwrap_or(Duration::ZERO);
         Ok(from + life * 2 / 3)
     }
 
-    /// Whether a new certificate is due: it is old enough, or was made by a clock that was ahead and is not good yet.
+    /// Whether renewal is due: the certificate is old enough, or it is not yet valid because the issuer's clock was
+    /// ahead.
     ///
     /// # Errors
-    /// `Untrusted` when the leaf is malformed.
+    /// `Untrusted` if the leaf is malformed.
     pub fn is_due(&self, now: SystemTime) -> Result<bool> {
         Ok(self.renew_at()? <= now || self.validity()?.0 > now)
     }
 
-    /// When it ends: its leaf, or an issuing CA before that.
+    /// Returns when the chain expires, which is the earlier of the leaf's and the issuing CA's expiry.
     ///
     /// # Errors
-    /// `Untrusted` when the leaf is malformed.
+    /// `Untrusted` if the leaf is malformed.
     pub fn expires_at(&self) -> Result<SystemTime> {
         Ok(self.validity()?.1)
     }
@@ -108,7 +110,7 @@ impl TlsIdentity {
         validity(&self.chain).ok_or_else(bad)
     }
 
-    /// Chain and key as one PEM text.
+    /// Encodes the chain and the key as one PEM text.
     #[must_use]
     pub fn to_pem(&self) -> Zeroizing<String> {
         let mut text = pem::encode_key(self.key.pkcs8());
@@ -118,10 +120,10 @@ impl TlsIdentity {
         text
     }
 
-    /// Reads [`TlsIdentity::to_pem`].
+    /// Parses the output of [`TlsIdentity::to_pem`].
     ///
     /// # Errors
-    /// `Invalid` when chain or key are missing, malformed or do not belong together.
+    /// `Invalid` if the chain or the key is missing or malformed, or if they do not match.
     pub fn from_pem(text: &str) -> Result<Self> {
         Self::new(
             pem::certificates(text)?,
@@ -129,7 +131,8 @@ impl TlsIdentity {
         )
     }
 
-    /// Stores both in one file, mode 0600, so that a renewal can never leave a chain beside another's key.
+    /// Saves the chain and the key in a single file with mode 0600, so that a renewal can never leave a mismatched
+    /// pair.
     ///
     /// # Errors
     /// `Io` or `NoSpace`.
@@ -137,35 +140,36 @@ impl TlsIdentity {
         durable::write(path, self.to_pem().as_bytes(), durable::PRIVATE_FILE)
     }
 
-    /// Reads [`TlsIdentity::save`].
+    /// Loads a file written by [`TlsIdentity::save`].
     ///
     /// # Errors
-    /// `NotFound` or `Io`; `Invalid` when the file is not what it should be.
+    /// `NotFound` or `Io`; `Invalid` if the file is malformed.
     pub fn load(path: &Path) -> Result<Self> {
         Self::from_pem(&durable::read_text(path, FILE_MAX)?)
             .map_err(|e| NetError::Invalid(format!("read {}: {e}", path.display())))
     }
 }
 
-/// From when to when a chain is good: as long as each of its certificates. Not the root, which is trusted by itself and does not end.
+/// Returns the period in which every certificate of a chain is valid. The root is skipped: it is trusted directly and
+/// its expiry is not enforced.
 pub(crate) fn validity<'a>(
     chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
 ) -> Option<(SystemTime, SystemTime)> {
-    let mut good: Option<(SystemTime, SystemTime)> = None;
+    let mut period: Option<(SystemTime, SystemTime)> = None;
     for certificate in chain {
         let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
         if certificate.issuer() != certificate.subject() {
             let (begin, end) = dates(&certificate)?;
-            good = Some(good.map_or((begin, end), |(from, to)| (from.max(begin), to.min(end))));
+            period = Some(period.map_or((begin, end), |(from, to)| (from.max(begin), to.min(end))));
         }
     }
-    good
+    period
 }
 
-/// When a certificate ends, as it says.
+/// Returns the expiry time stated in a certificate.
 ///
 /// # Errors
-/// `Invalid` when it is malformed.
+/// `Invalid` if the certificate is malformed.
 pub fn ends_at(certificate: &CertificateDer<'_>) -> Result<SystemTime> {
     let parsed = x509_parser::parse_x509_certificate(certificate).ok();
     parsed

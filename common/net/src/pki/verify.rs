@@ -1,4 +1,4 @@
-//! Who may be at the other end: the rules that rustls asks during every handshake.
+//! The client and server certificate verifiers that rustls calls in every handshake, and the `Authorizer` trait.
 
 use super::{ca::Fingerprint, identity_file::validity};
 use crate::{
@@ -28,11 +28,13 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-/// Says whether an identity, whose certificate is good, may still speak: its incarnation may have been replaced
-/// or its name removed. Asked for every request, so it must be quick.
+/// Decides whether an identity with a valid certificate still has access. Its incarnation may have been replaced or its
+/// name removed. Called for every request, so it must be fast.
 pub trait Authorizer: Send + Sync + 'static {
+    /// Checks that the identity has not been revoked.
+    ///
     /// # Errors
-    /// The reason for the refusal, to be shown to the caller.
+    /// The reason for the refusal, which is shown to the caller.
     fn check(&self, identity: &Identity) -> Result<(), String>;
 
     /// Whether an identity that passed [`Self::check`] may call the RPC at `path`.
@@ -44,7 +46,7 @@ pub trait Authorizer: Send + Sync + 'static {
     }
 }
 
-/// Lets every identity with a good certificate speak.
+/// Authorizes every identity that has a valid certificate.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AllowAll;
 
@@ -60,7 +62,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-/// Dates of certificates are compared with the clock that everything else follows.
+/// The time source for certificate validity checks. It is the same clock that the rest of the program uses.
 #[must_use]
 pub fn time() -> Arc<dyn TimeProvider> {
     Arc::new(WallClock)
@@ -84,19 +86,21 @@ fn roots(root: &CertificateDer<'_>) -> Result<Arc<RootCertStore>> {
     Ok(Arc::new(store))
 }
 
-fn refuse(why: CertificateError) -> TlsError {
-    TlsError::InvalidCertificate(why)
+fn refuse(reason: CertificateError) -> TlsError {
+    TlsError::InvalidCertificate(reason)
 }
 
-/// What a server asks of clients. A client without a certificate passes: it can only join.
+/// Verifies client certificates on a server. A client without a certificate is accepted, but can only call `Join`.
 pub struct ClientRule {
     inner: Arc<dyn ClientCertVerifier>,
     cluster: ClusterId,
 }
 
 impl ClientRule {
+    /// Creates a verifier that trusts `root`.
+    ///
     /// # Errors
-    /// `Invalid` when the root is not a certificate.
+    /// `Invalid` if the root is not a certificate.
     pub fn new(root: &CertificateDer<'_>, cluster: ClusterId) -> Result<Arc<Self>> {
         let inner = WebPkiClientVerifier::builder_with_provider(roots(root)?, provider())
             .allow_unauthenticated()
@@ -129,15 +133,15 @@ impl ClientCertVerifier for ClientRule {
     ) -> Result<ClientCertVerified, TlsError> {
         let identity = Identity::from_certificate(leaf)
             .map_err(|_| refuse(CertificateError::ApplicationVerificationFailure))?;
-        // Without intermediates only a leaf that the root itself signed can pass.
+        // Ignore intermediates for admins, so that only a leaf signed directly by the root is accepted.
         let intermediates = if identity.role == Role::Admin {
             &[]
         } else {
             intermediates
         };
         let verified = match self.inner.verify_client_cert(leaf, intermediates, now) {
-            // A host that was off for months, or had its certificate from a clock that was ahead: it may ask for a new one, and do
-            // nothing else.
+            // The host may have been off for months, or the issuer's clock was ahead. The agent may connect, but only
+            // to renew its certificate.
             Err(error) if identity.role == Role::Agent && is_of_another_time(&error) => {
                 let last = last_second(leaf, intermediates)?;
                 self.inner.verify_client_cert(leaf, intermediates, last)?
@@ -185,7 +189,7 @@ fn is_of_another_time(error: &TlsError) -> bool {
     )
 }
 
-/// The last second in which a chain was good.
+/// Returns the last second in which a chain is valid.
 fn last_second(leaf: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Result<UnixTime, TlsError> {
     let (_, end) =
         validity(std::iter::once(leaf).chain(rest)).ok_or(refuse(CertificateError::BadEncoding))?;
@@ -197,25 +201,25 @@ fn last_second(leaf: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Result
 
 /// How a client recognises its cluster.
 enum Trust {
-    /// It has the root.
+    /// The client has the root certificate.
     Root(Arc<WebPkiServerVerifier>),
-    /// It has only the root's fingerprint, and keeps the root that the server shows.
+    /// The client has only the root's fingerprint, and saves the root that the server presents.
     Pinned(Fingerprint, Mutex<Option<CertificateDer<'static>>>),
 }
 
-/// What a client asks of servers: a controller of the expected cluster.
+/// Verifies server certificates on a client: the server must be a controller of the expected cluster.
 pub struct ServerRule {
     trust: Trust,
     cluster: ClusterId,
-    /// A certificate that was good once will do.
+    /// Whether to accept a certificate outside its validity period.
     accepts_ended: bool,
 }
 
 impl ServerRule {
-    /// For a client that has the root.
+    /// Creates a verifier for a client that has the root certificate.
     ///
     /// # Errors
-    /// `Invalid` when the root is not a certificate.
+    /// `Invalid` if the root is not a certificate.
     pub fn with_root(root: &CertificateDer<'_>, cluster: ClusterId) -> Result<Arc<Self>> {
         Ok(Arc::new(Self {
             trust: Trust::Root(webpki(root)?),
@@ -224,10 +228,11 @@ impl ServerRule {
         }))
     }
 
-    /// For a client that brings a new CA to controllers whose own has ended. Nothing secret may go there.
+    /// Like `with_root`, but also accepts expired certificates. It is for a client that delivers a new CA to
+    /// controllers whose CA has expired. No secret may be sent over such a connection.
     ///
     /// # Errors
-    /// `Invalid` when the root is not a certificate.
+    /// `Invalid` if the root is not a certificate.
     pub fn also_ended(root: &CertificateDer<'_>, cluster: ClusterId) -> Result<Arc<Self>> {
         Ok(Arc::new(Self {
             trust: Trust::Root(webpki(root)?),
@@ -236,7 +241,7 @@ impl ServerRule {
         }))
     }
 
-    /// For a client that is about to join.
+    /// Creates a verifier for a joining client, which knows only the root's fingerprint.
     #[must_use]
     pub fn pinned(fingerprint: Fingerprint, cluster: ClusterId) -> Arc<Self> {
         Arc::new(Self {
@@ -246,7 +251,7 @@ impl ServerRule {
         })
     }
 
-    /// The root that a pinned server showed, once a handshake succeeded.
+    /// The root certificate that a pinned server presented, once a handshake has succeeded.
     #[must_use]
     pub fn shown_root(&self) -> Option<CertificateDer<'static>> {
         match &self.trust {
@@ -262,7 +267,7 @@ fn webpki(root: &CertificateDer<'_>) -> Result<Arc<WebPkiServerVerifier>> {
         .map_err(NetError::internal("prepare server certificate verification"))
 }
 
-/// Whether clients of a cluster would believe a controller that shows this chain.
+/// Checks that the cluster's clients would trust a controller that presents this chain.
 ///
 /// # Errors
 /// `Untrusted` with the reason.
@@ -271,8 +276,8 @@ pub fn check_controller(
     root: &CertificateDer<'_>,
     cluster: ClusterId,
 ) -> Result<()> {
-    let untrusted = |why: &dyn std::fmt::Display| {
-        NetError::Untrusted(format!("hosts would not trust this certificate: {why}"))
+    let untrusted = |reason: &dyn std::fmt::Display| {
+        NetError::Untrusted(format!("hosts would not trust this certificate: {reason}"))
     };
     let (leaf, rest) = chain.split_first().ok_or_else(|| untrusted(&"it is empty"))?;
     let name =
@@ -300,15 +305,16 @@ impl ServerCertVerifier for ServerRule {
         now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
         let verify = |inner: &WebPkiServerVerifier| {
-            let at = |now| inner.verify_server_cert(leaf, intermediates, server_name, ocsp_response, now);
-            match at(now) {
+            let verify_at =
+                |now| inner.verify_server_cert(leaf, intermediates, server_name, ocsp_response, now);
+            match verify_at(now) {
                 Err(error) if self.accepts_ended && is_of_another_time(&error) => {
-                    at(last_second(leaf, intermediates)?)
+                    verify_at(last_second(leaf, intermediates)?)
                 }
                 outcome => outcome,
             }
         };
-        let shown = match &self.trust {
+        let presented_root = match &self.trust {
             Trust::Root(inner) => {
                 verify(inner)?;
                 None
@@ -327,8 +333,8 @@ impl ServerCertVerifier for ServerRule {
         if identity.role != Role::Controller || identity.cluster != self.cluster {
             return Err(refuse(CertificateError::ApplicationVerificationFailure));
         }
-        if let (Trust::Pinned(_, kept), Some(root)) = (&self.trust, shown) {
-            *kept.lock() = Some(root);
+        if let (Trust::Pinned(_, saved_root), Some(root)) = (&self.trust, presented_root) {
+            *saved_root.lock() = Some(root);
         }
         Ok(ServerCertVerified::assertion())
     }

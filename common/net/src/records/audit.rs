@@ -5,33 +5,34 @@ use serde::{Deserialize, Serialize};
 
 /// The outcome of an action that was performed.
 pub const OK: &str = "ok";
-/// In a cluster, this follows the kind of a refusal instead of its message.
+/// In a cluster with members, the outcome of a refusal is its error kind followed by this suffix, instead of its
+/// message.
 pub const REFUSED: &str = ": refused";
 
 /// An administrative action and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// 1, 2, 3 …
+    /// The record's number, starting at 1.
     pub sequence: u64,
-    /// When.
+    /// When the action was performed.
     pub at: UnixMillis,
-    /// Who, for example `admin/alice`.
+    /// Who performed the action, for example `admin/alice`.
     pub actor: String,
-    /// What, for example `snapshot.delete`.
+    /// The action, for example `snapshot.delete`.
     pub action: String,
-    /// To what.
+    /// The object of the action.
     pub object: String,
     /// `ok`, or the kind and text of the refusal.
     pub outcome: String,
-    /// See [`chain`].
+    /// The chain hash; see [`chain`].
     pub hash: [u8; 32],
 }
 
 /// The hash that a record must have, given the hash of the previous one, or zeros for the first.
 #[must_use]
-pub fn chain(before: &[u8; 32], record: &Record) -> [u8; 32] {
+pub fn chain(previous_hash: &[u8; 32], record: &Record) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(before);
+    hasher.update(previous_hash);
     hasher.update(&record.sequence.to_le_bytes());
     hasher.update(&record.at.to_le_bytes());
     let kind = record.outcome.strip_suffix(REFUSED).filter(|kind| *kind != OK);
@@ -60,7 +61,7 @@ pub enum Break {
 pub struct Head {
     /// The number of records.
     pub sequence: u64,
-    /// The hash of the last one.
+    /// The hash of the last record.
     pub hash: [u8; 32],
 }
 

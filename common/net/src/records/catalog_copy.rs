@@ -1,6 +1,8 @@
-//! The frame of a copy of the catalog in a store: `"HFCAT\0\0\x01"` · an age file, sealed to the recovery kit · BLAKE3 of both.
+//! The file format of a catalog backup in a store: `"HFCAT\0\0\x01"`, an age file sealed to the recovery kit, and the
+//! BLAKE3 hash of both.
 //!
-//! Nobody signs it: whoever can write to the store can make one. It says what to look for, never what to believe.
+//! A catalog backup is not signed, so anyone who can write to the store can forge one. Its content only indicates what
+//! to look for, and must never be trusted.
 
 use crate::{
     credentials::sealed::{age_open, age_seal},
@@ -10,46 +12,47 @@ use crate::{
 use holdfast_core::{PackId, limits};
 use zeroize::Zeroizing;
 
-/// First bytes of a copy.
+/// The first bytes of a catalog backup.
 pub const MAGIC: [u8; 8] = *b"HFCAT\0\0\x01";
-/// Longest copy: what is sealed, and what sealing adds.
+/// Maximum size of a catalog backup: the sealed content plus the overhead of sealing.
 pub const COPY_MAX: usize = limits::SEALED_BLOB_MAX + (1 << 20);
 
-/// Seals and frames the records of a copy.
+/// Seals and frames the records of a catalog backup.
 ///
 /// # Errors
-/// `TooLarge`.
+/// `TooLarge` if the records exceed the size limit.
 pub fn seal(records: &[u8], kit: SealingRecipient) -> Result<Vec<u8>> {
-    let mut copy = MAGIC.to_vec();
-    copy.extend(age_seal(records, &[kit])?);
-    let hash = blake3::hash(&copy);
-    copy.extend_from_slice(hash.as_bytes());
-    Ok(copy)
+    let mut backup = MAGIC.to_vec();
+    backup.extend(age_seal(records, &[kit])?);
+    let hash = blake3::hash(&backup);
+    backup.extend_from_slice(hash.as_bytes());
+    Ok(backup)
 }
 
-/// The records of a copy.
+/// Verifies and decrypts a catalog backup, and returns its records.
 ///
 /// # Errors
-/// `Corrupt`; `Denied` when it is sealed to another kit.
-pub fn open(copy: &[u8], kit: &SealingKey) -> Result<Zeroizing<Vec<u8>>> {
-    let sealed = unframed(copy).ok_or_else(|| NetError::Corrupt("its hash is wrong".into()))?;
+/// `Corrupt` if it is damaged; `Denied` if it is sealed to another kit.
+pub fn open(backup: &[u8], kit: &SealingKey) -> Result<Zeroizing<Vec<u8>>> {
+    let sealed = unframed(backup).ok_or_else(|| NetError::Corrupt("its hash is wrong".into()))?;
     age_open(sealed, kit, limits::SEALED_BLOB_MAX)
 }
 
-/// Checks a copy's frame. Needs no key.
+/// Whether a catalog backup's magic bytes and hash are intact. Needs no key.
 #[must_use]
-pub fn is_whole(copy: &[u8]) -> bool {
-    unframed(copy).is_some()
+pub fn is_whole(backup: &[u8]) -> bool {
+    unframed(backup).is_some()
 }
 
-/// How a copy names a pack of that length: enough to see in a listing whether it is there and was copied to its end.
+/// A fingerprint of a pack's ID and length, by which a catalog backup refers to the pack. It suffices to tell from a
+/// listing whether the pack is present and was copied completely.
 #[must_use]
 pub fn pack_mark(id: &PackId, len: u64) -> u64 {
     id.0.first_chunk().map_or(0, |head| u64::from_le_bytes(*head)) ^ len
 }
 
-fn unframed(copy: &[u8]) -> Option<&[u8]> {
-    let (body, hash) = copy.split_last_chunk::<32>()?;
+fn unframed(backup: &[u8]) -> Option<&[u8]> {
+    let (body, hash) = backup.split_last_chunk::<32>()?;
     body.strip_prefix(&MAGIC)
         .filter(|_| blake3::hash(body).as_bytes() == hash)
 }
@@ -61,11 +64,11 @@ mod tests {
     #[test]
     fn a_copys_frame_shows_every_flip_and_cut() {
         let key = SealingKey::generate();
-        let copy = seal(b"records", key.recipient()).unwrap();
-        assert_eq!(*open(&copy, &key).unwrap(), b"records");
-        for at in 0..copy.len() {
-            assert!(!is_whole(&copy[..at]));
-            let mut flipped = copy.clone();
+        let backup = seal(b"records", key.recipient()).unwrap();
+        assert_eq!(*open(&backup, &key).unwrap(), b"records");
+        for at in 0..backup.len() {
+            assert!(!is_whole(&backup[..at]));
+            let mut flipped = backup.clone();
             flipped[at] ^= 1;
             assert!(!is_whole(&flipped));
         }

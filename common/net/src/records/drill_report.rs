@@ -45,14 +45,14 @@ pub struct Measure {
 }
 
 impl Measure {
-    /// A target without a measurement counts as missed.
+    /// Whether the target was missed. A target without a measurement counts as missed.
     #[must_use]
     pub fn is_missed(self) -> bool {
         self.target_ms
             .is_some_and(|target| self.measured_ms.is_none_or(|measured| measured > target))
     }
 
-    /// For example `12m 5s (target 1h)`.
+    /// The measurement as text, for example `12m 5s (target 1h)`.
     #[must_use]
     pub fn text(self) -> String {
         let measured = self.measured_ms.map_or_else(|| "not measured".into(), duration);
@@ -90,7 +90,7 @@ pub struct Summary {
     pub plan: String,
     /// The ID of the run.
     pub run: String,
-    /// In RFC 3339 format.
+    /// When the drill started, in RFC 3339 format.
     pub started_at: String,
     /// The result.
     pub verdict: Verdict,
@@ -116,7 +116,7 @@ pub struct UsedSnapshot {
 /// The report of one drill. The catalog stores it, so a new field needs a new cluster level and must be omitted when empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// What a real recovery does that this drill did not test. It is the first field, so that it is read first.
+    /// The parts of a real recovery that this drill did not test. This is the first field, so that it is read first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<String>,
     /// The cluster.
@@ -125,13 +125,13 @@ pub struct Report {
     pub plan: String,
     /// The ID of the run.
     pub run: String,
-    /// Who started it, as in audit records.
+    /// Who started the drill, as in audit records.
     pub requested_by: String,
-    /// The only store that was read; none: any store.
+    /// The only store that was read; `None` means any store.
     pub store: Option<String>,
-    /// In RFC 3339 format.
+    /// When the drill started, in RFC 3339 format.
     pub started_at: String,
-    /// After the cleanup, in RFC 3339 format.
+    /// When the cleanup finished, in RFC 3339 format.
     pub finished_at: String,
     /// The result.
     pub verdict: Verdict,
@@ -139,7 +139,7 @@ pub struct Report {
     pub rto: Measure,
     /// The longest period whose writes a restore did not recover.
     pub rpo: Measure,
-    /// The time that the drill recovered to, in RFC 3339 format; none: the newest state.
+    /// The time that the drill recovered to, in RFC 3339 format; `None` means the newest state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target_time: Option<String>,
     /// The snapshots that its steps selected.
@@ -154,7 +154,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// What qualifies the verdict, for example `, with 5 of 7 steps skipped`. Empty if no step was skipped.
+    /// A qualification of the verdict, for example `, with 5 of 7 steps skipped`. Empty if no step was skipped.
     #[must_use]
     pub fn qualification(&self) -> String {
         let steps = self.steps.iter().filter(|step| step.kind != "cleanup");
@@ -164,7 +164,7 @@ impl Report {
         }
     }
 
-    /// The same report without the fields that need cluster level 3. What was skipped is listed in the findings.
+    /// The same report without the fields that need cluster level 3. The content of `skipped` moves to the findings.
     #[must_use]
     pub fn for_level_2(mut self) -> Self {
         let others: Vec<String> = self.other_findings().cloned().collect();
@@ -186,7 +186,7 @@ impl Report {
         self.target_time.as_deref().unwrap_or("the newest state")
     }
 
-    /// Its entry in a list.
+    /// The drill's entry in a list.
     #[must_use]
     pub fn summary(&self) -> Summary {
         Summary {

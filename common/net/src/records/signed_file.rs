@@ -46,7 +46,7 @@ impl Format {
 pub struct Signer {
     /// The controller.
     pub identity: Identity,
-    /// When, according to that controller's clock.
+    /// The signing time, according to that controller's clock.
     pub signed_at: UnixMillis,
 }
 
@@ -75,7 +75,7 @@ pub fn sign(text: &str, format: Format, signer: &TlsIdentity, now: UnixMillis) -
 /// # Errors
 /// `Untrusted` with the reason.
 pub fn verify(file: &str, root: Fingerprint) -> Result<Signer> {
-    let untrusted = |why: &str| NetError::Untrusted(why.to_owned());
+    let untrusted = |reason: &str| NetError::Untrusted(reason.to_owned());
     let parts = Parts::of(file).ok_or_else(|| untrusted("the file does not end with a valid signature"))?;
     let malformed = || untrusted("the signer's certificate is malformed");
     let (leaf, rest) = parts.chain.split_first().ok_or_else(malformed)?;
@@ -83,8 +83,9 @@ pub fn verify(file: &str, root: Fingerprint) -> Result<Signer> {
     let name =
         ServerName::try_from(CONTROLLER_DNS_NAME).map_err(NetError::internal("set the server name"))?;
     // Reports are kept for longer than certificates are valid.
-    let then = UnixTime::since_unix_epoch(Duration::from_millis(parts.signed_at));
-    let chain = ServerRule::pinned(root, identity.cluster).verify_server_cert(leaf, rest, &name, &[], then);
+    let signing_time = UnixTime::since_unix_epoch(Duration::from_millis(parts.signed_at));
+    let chain =
+        ServerRule::pinned(root, identity.cluster).verify_server_cert(leaf, rest, &name, &[], signing_time);
     if chain.is_err() || identity.role != Role::Controller {
         return Err(untrusted(
             "the signer did not have a valid controller certificate of this cluster",
@@ -101,7 +102,7 @@ pub fn verify(file: &str, root: Fingerprint) -> Result<Signer> {
     })
 }
 
-/// The signature's text is `TIME.CERTIFICATE….SIGNATURE`.
+/// The parts of a signed file. The signature's text is `TIME.CERTIFICATE….SIGNATURE`.
 struct Parts<'f> {
     signed: &'f str,
     signed_at: UnixMillis,

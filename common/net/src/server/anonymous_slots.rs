@@ -1,4 +1,6 @@
-//! Places of connections without a certificate. Anybody can have one: they are few, and whoever does not use his loses it first.
+//! Limits the number of anonymous connections, which have no client certificate.
+//!
+//! Anyone can open one, so there are only a few slots, and the connection that has been idle longest is evicted first.
 
 use holdfast_core::limits;
 use parking_lot::Mutex;
@@ -11,26 +13,28 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// All places that are taken. The lock is never held across an await.
+/// The slots of all anonymous connections. The lock is never held across an await.
 #[derive(Default)]
 pub(super) struct Strangers(Mutex<Taken>);
 
 #[derive(Default)]
 struct Taken {
     next: u64,
-    /// By when they were last of use. Without a token, a request is being answered: it may use up what cannot be used twice.
+    /// Occupied slots, least recently used first, with the token that closes the connection. `None` means that a
+    /// request is being served. Such a slot is never evicted, because the request may consume something that can be
+    /// used only once.
     places: BTreeMap<u64, Option<CancellationToken>>,
 }
 
 impl Taken {
-    fn add(&mut self, place: Option<CancellationToken>) -> u64 {
+    fn add(&mut self, slot: Option<CancellationToken>) -> u64 {
         self.next += 1;
-        self.places.insert(self.next, place);
+        self.places.insert(self.next, slot);
         self.next
     }
 }
 
-/// The place of one connection, and of its request if that goes on for longer.
+/// The slot of one connection. A request that outlives its connection keeps the slot.
 pub(super) struct Place {
     strangers: Arc<Strangers>,
     number: AtomicU64,
@@ -38,51 +42,51 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// Takes a place. When there is none, the connection that was of no use for longest is cut: who joins needs milliseconds. None
-    /// while all places are of use.
-    pub(super) fn take(strangers: &Arc<Strangers>, cut: &CancellationToken) -> Option<Self> {
-        let mut taken = strangers.0.lock();
-        if taken.places.len() >= limits::STRANGERS_MAX {
-            let idle = taken.places.iter().find(|(_, idle)| idle.is_some());
+    /// Acquires a slot. If none is free, the connection that has been idle longest is closed, because a real join takes
+    /// only milliseconds. Returns `None` if all slots are serving requests.
+    pub(super) fn take(pool: &Arc<Strangers>, abort: &CancellationToken) -> Option<Self> {
+        let mut table = pool.0.lock();
+        if table.places.len() >= limits::STRANGERS_MAX {
+            let idle = table.places.iter().find(|(_, idle)| idle.is_some());
             let number = *idle?.0;
-            if let Some(Some(oldest)) = taken.places.remove(&number) {
+            if let Some(Some(oldest)) = table.places.remove(&number) {
                 oldest.cancel();
             }
         }
-        let number = taken.add(Some(cut.clone()));
+        let number = table.add(Some(abort.clone()));
         Some(Self {
-            strangers: Arc::clone(strangers),
+            strangers: Arc::clone(pool),
             number: AtomicU64::new(number),
-            cut: cut.clone(),
+            cut: abort.clone(),
         })
     }
 
-    /// Its request has come in whole, and is answered now. False when the place was lost meanwhile.
+    /// Marks the slot as busy once its request has arrived completely. Returns false if the slot has been evicted.
     pub(super) fn begin(&self) -> bool {
-        let mut taken = self.strangers.0.lock();
-        let place = taken.places.get_mut(&self.number.load(Ordering::Relaxed));
-        place.is_some_and(|place| place.take().is_some())
+        let mut table = self.strangers.0.lock();
+        let slot = table.places.get_mut(&self.number.load(Ordering::Relaxed));
+        slot.is_some_and(|slot| slot.take().is_some())
     }
 
-    /// Its request is answered.
+    /// Marks the slot as idle after its request has been answered.
     pub(super) fn end(&self) {
-        let mut taken = self.strangers.0.lock();
-        taken.places.remove(&self.number.load(Ordering::Relaxed));
-        let number = taken.add(Some(self.cut.clone()));
+        let mut table = self.strangers.0.lock();
+        table.places.remove(&self.number.load(Ordering::Relaxed));
+        let number = table.add(Some(self.cut.clone()));
         self.number.store(number, Ordering::Relaxed);
     }
 
-    /// Whether nothing is being answered.
+    /// Whether no request is being served.
     pub(super) fn is_idle(&self) -> bool {
-        let taken = self.strangers.0.lock();
-        !matches!(taken.places.get(&self.number.load(Ordering::Relaxed)), Some(None))
+        let table = self.strangers.0.lock();
+        !matches!(table.places.get(&self.number.load(Ordering::Relaxed)), Some(None))
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut taken = self.strangers.0.lock();
-        taken.places.remove(&self.number.load(Ordering::Relaxed));
+        let mut table = self.strangers.0.lock();
+        table.places.remove(&self.number.load(Ordering::Relaxed));
     }
 }
 
@@ -92,23 +96,23 @@ mod tests {
 
     #[test]
     fn who_waits_gives_way_and_who_joins_does_not() {
-        let strangers = Arc::new(Strangers::default());
+        let pool = Arc::new(Strangers::default());
         let take = || {
-            let cut = CancellationToken::new();
-            Place::take(&strangers, &cut).map(|place| (place, cut))
+            let abort = CancellationToken::new();
+            Place::take(&pool, &abort).map(|slot| (slot, abort))
         };
         let mut all: Vec<_> = (0..limits::STRANGERS_MAX).map(|_| take().unwrap()).collect();
         assert!(all[0].0.begin() && all[1].0.begin());
         all[1].0.end();
         all.push(take().unwrap());
-        let cut: Vec<usize> = (0..all.len()).filter(|at| all[*at].1.is_cancelled()).collect();
-        assert_eq!(cut, [2], "the oldest that does nothing, and nobody else");
+        let abort: Vec<usize> = (0..all.len()).filter(|at| all[*at].1.is_cancelled()).collect();
+        assert_eq!(abort, [2], "only the oldest idle connection is evicted");
         assert!(!all[2].0.begin(), "its request came too late");
-        for (place, cut) in &all {
-            assert!(cut.is_cancelled() || place.begin() || !place.is_idle());
+        for (slot, abort) in &all {
+            assert!(abort.is_cancelled() || slot.begin() || !slot.is_idle());
         }
-        assert!(take().is_none(), "all are of use");
+        assert!(take().is_none(), "all slots are busy");
         all.clear();
-        assert!(take().is_some() && strangers.0.lock().places.is_empty());
+        assert!(take().is_some() && pool.0.lock().places.is_empty());
     }
 }

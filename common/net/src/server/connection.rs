@@ -1,4 +1,4 @@
-//! One connection from its first byte to its last.
+//! Serves one accepted connection: TLS handshake, HTTP/2, and authorization of each request.
 
 use super::{Live, OPEN_CALLS, PeerAddress, PeerIdentity, Shared, anonymous_slots::Place};
 use crate::{
@@ -22,10 +22,10 @@ use tonic::{body::Body, service::Routes};
 use tower::Service as _;
 use tracing::Instrument as _;
 
-/// The one call that a certificate is good for after its end.
+/// The only call that is allowed with a certificate outside its validity period.
 const RENEWAL: &str = "/holdfast.v1.AgentService/Renew";
 
-/// HTTP/2 knows no smaller ones.
+/// The smallest frame size limit that HTTP/2 allows.
 const SMALLEST_FRAME: u32 = 16 * 1024;
 
 pub(super) struct Connection {
@@ -33,20 +33,25 @@ pub(super) struct Connection {
     pub(super) address: SocketAddr,
     pub(super) shared: Arc<Shared>,
     pub(super) routes: Routes,
-    /// Stop politely.
+    /// Requests a graceful shutdown.
     pub(super) shutdown: CancellationToken,
-    /// Stop now.
+    /// Closes the connection immediately.
     pub(super) cut: CancellationToken,
 }
 
 impl Connection {
-    pub(super) async fn run(self, socket: TcpStream, acceptor: TlsAcceptor, given_up: CancellationToken) {
-        let Some(stream) = self.handshake(socket, acceptor, given_up).await else {
+    pub(super) async fn run(
+        self,
+        socket: TcpStream,
+        acceptor: TlsAcceptor,
+        handshake_cancel: CancellationToken,
+    ) {
+        let Some(stream) = self.handshake(socket, acceptor, handshake_cancel).await else {
             return;
         };
         let certificates = stream.get_ref().1.peer_certificates();
         let leaf = certificates.and_then(|chain| chain.first());
-        let is_over = certificates
+        let is_expired = certificates
             .and_then(validity)
             .is_some_and(|(begin, end)| !(begin..=end).contains(&holdfast_core::now()));
         let identity = match leaf.map(|leaf| Identity::from_certificate(leaf)) {
@@ -60,34 +65,35 @@ impl Connection {
             cut: self.cut.clone(),
         };
         self.shared.connections.lock().insert(self.id, live);
-        // Who was replaced is told so by each answer: of a handshake that is refused, clients often see no more than its end.
-        self.serve(stream, identity, is_over).await;
+        // A revoked identity is rejected in each response, not in the handshake. After a failed handshake, clients
+        // often see only a closed connection.
+        self.serve(stream, identity, is_expired).await;
         self.shared.connections.lock().remove(&self.id);
     }
 
-    /// When too many handshakes are pending the oldest is given up: honest peers need milliseconds, so the oldest is the
-    /// likeliest to be stuck.
+    /// Registers this handshake and returns the token that cancels it. If too many handshakes are pending, the oldest
+    /// is cancelled: honest peers need only milliseconds, so the oldest is the most likely to be stuck.
     pub(super) fn take_handshake_slot(&self) -> CancellationToken {
-        let given_up = self.cut.child_token();
+        let handshake_cancel = self.cut.child_token();
         let mut pending = self.shared.handshakes.lock();
         if pending.len() >= limits::HANDSHAKES_MAX
             && let Some((_, oldest)) = pending.pop_first()
         {
             oldest.cancel();
         }
-        pending.insert(self.id, given_up.clone());
-        given_up
+        pending.insert(self.id, handshake_cancel.clone());
+        handshake_cancel
     }
 
-    /// The TLS handshake, in bounded time.
+    /// Performs the TLS handshake, with a timeout.
     async fn handshake(
         &self,
         socket: TcpStream,
         acceptor: TlsAcceptor,
-        given_up: CancellationToken,
+        handshake_cancel: CancellationToken,
     ) -> Option<TlsStream<ReadAhead<TcpStream>>> {
         let outcome = tokio::select! {
-            () = given_up.cancelled() => Err("dropped in favour of a newer connection".to_owned()),
+            () = handshake_cancel.cancelled() => Err("dropped in favour of a newer connection".to_owned()),
             () = self.shutdown.cancelled() => Err("the server is shutting down".to_owned()),
             () = tokio::time::sleep(limits::HANDSHAKE_TIMEOUT) => Err("timed out".to_owned()),
             stream = async {
@@ -112,17 +118,18 @@ impl Connection {
         }
     }
 
-    /// Who shows a certificate that `is_over` may get a new one.
+    /// Serves HTTP/2 requests. If `is_expired`, the certificate is outside its validity period and the client may only
+    /// renew it.
     async fn serve(
         &self,
         stream: TlsStream<ReadAhead<TcpStream>>,
         identity: Option<Arc<Identity>>,
-        is_over: bool,
+        is_expired: bool,
     ) {
-        let place = match &identity {
+        let slot = match &identity {
             Some(_) => None,
             None => match Place::take(&self.shared.strangers, &self.cut) {
-                Some(place) => Some(Arc::new(place)),
+                Some(slot) => Some(Arc::new(slot)),
                 None => {
                     tracing::warn!(address = %self.address, "too many hosts are joining at once; dropping this connection");
                     return;
@@ -132,20 +139,20 @@ impl Connection {
         let service = {
             let shared = Arc::clone(&self.shared);
             let (routes, address, identity) = (self.routes.clone(), self.address, identity.clone());
-            let place = place.clone();
+            let slot = slot.clone();
             hyper::service::service_fn(move |request: Request<Incoming>| {
                 answer(
                     request,
                     routes.clone(),
                     Arc::clone(&shared),
-                    (identity.clone(), is_over, place.clone()),
+                    (identity.clone(), is_expired, slot.clone()),
                     address,
                 )
             })
         };
         let (interval, timeout) = (self.shared.timing.lock().ping_interval, limits::KEEPALIVE.1);
         let message = limits::STRANGER_MESSAGE_MAX as u32;
-        let (streams, window, all_windows, frame) = match &place {
+        let (streams, window, connection_window, frame) = match &slot {
             Some(_) => (1, message, message, SMALLEST_FRAME),
             None => (
                 limits::STREAMS_PER_CONNECTION,
@@ -157,7 +164,7 @@ impl Connection {
         let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(window)
-            .initial_connection_window_size(all_windows)
+            .initial_connection_window_size(connection_window)
             .max_frame_size(frame)
             .max_concurrent_streams(streams)
             .max_header_list_size(limits::HEADERS_MAX)
@@ -165,22 +172,22 @@ impl Connection {
             .keep_alive_timeout(timeout)
             .serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
-        // Strangers, and who was replaced.
-        let is_short = identity
+        // Connections of anonymous clients and of revoked identities have a limited lifetime.
+        let is_short_lived = identity
             .as_deref()
             .is_none_or(|identity| self.shared.authorizer.check(identity).is_err());
         let expires = tokio::time::sleep(limits::JOIN_CONNECTION_MAX);
         tokio::pin!(expires);
-        let mut looks = tokio::time::interval(limits::STRANGER_IDLE_MAX);
-        looks.reset();
+        let mut idle_check = tokio::time::interval(limits::STRANGER_IDLE_MAX);
+        idle_check.reset();
         let mut stopping = false;
         let outcome = loop {
             tokio::select! {
                 outcome = connection.as_mut() => break outcome,
                 () = self.cut.cancelled() => return,
-                () = &mut expires, if is_short => return,
-                _ = looks.tick(), if place.is_some() => {
-                    if place.as_ref().is_some_and(|place| place.is_idle()) {
+                () = &mut expires, if is_short_lived => return,
+                _ = idle_check.tick(), if slot.is_some() => {
+                    if slot.as_ref().is_some_and(|slot| slot.is_idle()) {
                         return;
                     }
                 }
@@ -225,7 +232,7 @@ async fn dispatch(
     mut request: Request<Incoming>,
     mut routes: Routes,
     shared: Arc<Shared>,
-    (identity, is_over, place): (Option<Arc<Identity>>, bool, Option<Arc<Place>>),
+    (identity, is_expired, slot): (Option<Arc<Identity>>, bool, Option<Arc<Place>>),
     address: SocketAddr,
 ) -> Result<Response<Body>, Infallible> {
     let path = request.uri().path();
@@ -236,7 +243,7 @@ async fn dispatch(
             "this call needs a client certificate of the cluster",
             Some("join first: holdfast-agent join --token-file FILE"),
         )),
-        Some(_) if is_over && path != RENEWAL => Some(to_status_with(
+        Some(_) if is_expired && path != RENEWAL => Some(to_status_with(
             ErrorKind::Unauthenticated,
             "this certificate has expired or is not yet valid: it can only be used to request a new one",
             Some("the agent renews it automatically; see its log"),
@@ -256,21 +263,21 @@ async fn dispatch(
     request.extensions_mut().insert(PeerIdentity(identity));
     request.extensions_mut().insert(PeerAddress(address));
     // Routes are always ready.
-    let Some(place) = place else {
+    let Some(slot) = slot else {
         return routes.call(request).await;
     };
-    // A stranger's request is taken in whole first: it holds no more than this until then.
+    // Read an anonymous client's whole request first. Until then, the client occupies only this bounded buffer.
     let (head, body) = request.into_parts();
     let Ok(body) = to_bytes(axum::body::Body::new(body), limits::STRANGER_MESSAGE_MAX).await else {
-        let what = "the join request is truncated or too long";
-        return Ok(to_status_with(ErrorKind::TooLarge, what, None).into_http());
+        let message = "the join request is truncated or too long";
+        return Ok(to_status_with(ErrorKind::TooLarge, message, None).into_http());
     };
-    if !place.begin() {
-        let what = "too many hosts are joining at once";
-        return Ok(to_status_with(ErrorKind::Unavailable, what, None).into_http());
+    if !slot.begin() {
+        let message = "too many hosts are joining at once";
+        return Ok(to_status_with(ErrorKind::Unavailable, message, None).into_http());
     }
     let request = Request::from_parts(head, axum::body::Body::from(body));
-    let answer = routes.call(request).await;
-    place.end();
-    answer
+    let response = routes.call(request).await;
+    slot.end();
+    response
 }

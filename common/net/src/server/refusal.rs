@@ -12,11 +12,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, service::Routes};
 
 /// Answers a client's first call with `fault`, then closes the connection so that the client tries other controllers.
-/// Only operators get the fault itself. Agents get a bare `UNAVAILABLE`, which they retry like a network outage.
-/// Calls of `exceptions` are served instead, and must check their caller themselves.
+/// Only operators get the fault itself. Agents get a bare `UNAVAILABLE`, which they retry like a network outage. Calls
+/// of `exceptions` are served instead, and must check their caller themselves.
 ///
 /// # Errors
-/// `Invalid` when the certificates do not fit.
+/// `Invalid` if the certificates are unusable.
 pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault, exceptions: Routes) -> Result<()> {
     let answered = CancellationToken::new();
     let close = answered.clone();

@@ -1,4 +1,4 @@
-//! A small PKI and a server that tells its callers who they are.
+//! Test fixture: a small PKI, and a server that returns each caller's identity.
 
 use holdfast_core::ClusterId;
 use holdfast_net::{
@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming, service::Routes};
 
-/// A condition that takes longer will never come.
+/// Generous timeout for conditions that the tests wait for.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 pub struct Pki {
@@ -34,11 +34,11 @@ pub struct Pki {
 
 impl Pki {
     pub fn new() -> Self {
-        // Older than whatever they issue in tests.
-        let founded = holdfast_core::now() - Duration::from_secs(500 * 24 * 3600);
+        // The CAs must be older than any certificate that the tests issue.
+        let created_at = holdfast_core::now() - Duration::from_secs(500 * 24 * 3600);
         let cluster = ClusterId::generate();
-        let root = RootCa::generate(cluster, founded).unwrap();
-        let issuing = root.make_issuing_ca(cluster, founded).unwrap();
+        let root = RootCa::generate(cluster, created_at).unwrap();
+        let issuing = root.make_issuing_ca(cluster, created_at).unwrap();
         Self {
             cluster,
             root,
@@ -46,7 +46,7 @@ impl Pki {
         }
     }
 
-    /// The same authorities, as if they worked for another cluster.
+    /// Returns the same CAs with a different cluster ID.
     pub fn of_another_cluster(&self) -> Self {
         let cluster = ClusterId::generate();
         let issuing = IssuingCa::from_parts(
@@ -93,7 +93,7 @@ impl Pki {
         }
     }
 
-    /// Connects and asks who we are.
+    /// Connects with `identity` and returns the identity that the server sees.
     pub async fn call_as(&self, running: &Running, identity: &TlsIdentity) -> Result<String, Fault> {
         let tls = ClientTls::new(identity, self.root.certificate()).unwrap();
         let connection = connect(
@@ -106,7 +106,7 @@ impl Pki {
     }
 }
 
-/// What the server says: our identity.
+/// Returns the caller's identity as the server sees it.
 pub async fn who_am_i(connection: Connection) -> Result<String, Fault> {
     let answer = AgentServiceClient::new(connection)
         .renew(RenewRequest::default())
@@ -137,7 +137,7 @@ pub async fn serve(pki: &Pki, authorizer: Arc<dyn Authorizer>) -> Running {
     }
 }
 
-/// Answers with what it sees.
+/// A service that echoes the caller's identity and trace context.
 struct Mirror;
 
 #[tonic::async_trait]
@@ -157,7 +157,7 @@ impl AgentService for Mirror {
         Ok(Response::new(RenewResponse { chain_der }))
     }
 
-    /// A stream that says hello and then stays open for ever.
+    /// Sends one message and then keeps the stream open until the client closes it.
     async fn control(
         &self,
         request: Request<Streaming<AgentMessage>>,

@@ -1,4 +1,4 @@
-//! What can be done to a server while it runs: stuck handshakes, revocation, new certificates, shutdown.
+//! Tests of a running server: stuck handshakes, revocation, certificate replacement and shutdown.
 
 use crate::fixture::{PATIENCE, Pki, serve, who_am_i};
 use holdfast_core::{ErrorKind, HasKind as _, limits};
@@ -40,13 +40,13 @@ async fn stuck_handshakes_are_cut_and_do_not_block_others() {
             .await
             .is_ok()
     );
-    // The oldest gave way at once; the youngest is cut when its time is up.
+    // The oldest handshake was evicted immediately. The youngest is closed by the timeout.
     let youngest = stuck.pop().unwrap();
     for mut socket in [stuck.swap_remove(0), youngest] {
         let end = timeout(PATIENCE, socket.read_u8())
             .await
-            .expect("a stuck handshake was never cut");
-        assert!(end.is_err(), "the server spoke first");
+            .expect("a stuck handshake was never closed");
+        assert!(end.is_err(), "the server sent data before the handshake");
     }
 }
 
@@ -71,15 +71,15 @@ async fn a_revoked_identity_is_cut_live_and_refused_from_then_on() {
     assert!(pki.call_as(&running, &bystander).await.is_ok());
 
     revoked.0.lock().unwrap().insert("web1".into());
-    // A call on the open connection is refused even before it is cut.
+    // A call on the open connection is refused even before the server closes it.
     let fault = who_am_i(connection.clone()).await.unwrap_err();
     assert_eq!(fault.kind, ErrorKind::Denied, "{fault}");
     assert!(fault.message.contains("rebuilt"), "{fault}");
     assert_eq!(running.handle.cut_revoked(), 1);
     let end = timeout(PATIENCE, stream.message())
         .await
-        .expect("the stream of a revoked agent lives on");
-    assert!(end.is_err(), "the stream ended as if all were well");
+        .expect("the stream of a revoked agent stayed open");
+    assert!(end.is_err(), "the stream ended without an error");
     drop(sender);
     let fault = pki.call_as(&running, &agent).await.unwrap_err();
     assert_eq!(fault.kind, ErrorKind::Denied, "{fault}");
@@ -91,13 +91,17 @@ async fn clients_try_each_address_and_connect_again_by_themselves() {
     let pki = Pki::new();
     let first = serve(&pki, Arc::new(AllowAll)).await;
     let second = serve(&pki, Arc::new(AllowAll)).await;
-    let free = std::net::TcpListener::bind("127.0.0.1:0")
+    let unused_address = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
         .unwrap();
     let agent = pki.issue(Role::Agent, "web1");
     let tls = ClientTls::new(&agent, pki.root.certificate()).unwrap();
-    let addresses = [free.to_string(), first.address.clone(), second.address.clone()];
+    let addresses = [
+        unused_address.to_string(),
+        first.address.clone(),
+        second.address.clone(),
+    ];
     let pool = connect_pool(&addresses, &tls, &ConnectOptions::default(), 3)
         .await
         .unwrap();
@@ -108,19 +112,19 @@ async fn clients_try_each_address_and_connect_again_by_themselves() {
         .await
         .expect("a server with idle connections stops")
         .unwrap();
-    // The broken connection may cost one call; then the second server answers.
-    let again = async {
+    // One call may fail on the broken connection. After that, the second server answers.
+    let retry = async {
         while who_am_i(pool[0].clone()).await.is_err() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, again)
+    timeout(PATIENCE, retry)
         .await
         .expect("no call succeeded after the first server had stopped");
-    let none = connect(&[free.to_string()], &tls, &ConnectOptions::default())
+    let error = connect(&[unused_address.to_string()], &tls, &ConnectOptions::default())
         .await
         .unwrap_err();
-    assert_eq!(none.kind(), ErrorKind::Unavailable, "{none}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }
 
 #[tokio::test]
@@ -137,7 +141,7 @@ async fn certificates_are_replaced_while_the_server_runs() {
         .unwrap();
     assert!(pki.call_as(&running, &agent).await.is_ok());
 
-    // A client's new certificate is shown by its next connection.
+    // A client presents its new certificate on its next connection.
     let tls = ClientTls::new(&agent, pki.root.certificate()).unwrap();
     tls.replace_certificate(&pki.issue(Role::Agent, "web9")).unwrap();
     let connection = connect(

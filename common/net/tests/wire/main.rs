@@ -1,4 +1,4 @@
-//! Real connections between real clients and a real server: who is let in, who is not, and what travels along.
+//! Tests with real clients and a real server: authentication, connection handling and trace propagation.
 
 #![allow(
     clippy::unwrap_used,

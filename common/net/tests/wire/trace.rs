@@ -1,4 +1,4 @@
-//! A trace that begins at the client goes on at the server.
+//! Tests that a trace started by the client continues on the server.
 
 use crate::fixture::{Pki, serve};
 use holdfast_net::{
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tracing::Instrument as _;
 use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-/// (trace id, span id) of a W3C traceparent.
+/// Returns the trace ID and span ID of a W3C traceparent.
 fn parts(traceparent: &str) -> (String, String) {
     let fields: Vec<_> = traceparent.split('-').collect();
     assert_eq!(fields.len(), 4, "{traceparent:?}");
@@ -23,7 +23,7 @@ fn parts(traceparent: &str) -> (String, String) {
 
 #[tokio::test]
 async fn the_servers_span_belongs_to_the_clients_trace() {
-    // No other test of this binary looks at spans, so the process may have this subscriber.
+    // No other test in this binary inspects spans, so a global subscriber is safe.
     let provider = SdkTracerProvider::builder().build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
     tracing_subscriber::registry().with(layer).init();
@@ -39,26 +39,27 @@ async fn the_servers_span_belongs_to_the_clients_trace() {
     .await
     .unwrap();
     let call = async {
-        let ours = current_traceparent();
+        let client_context = current_traceparent();
         let answer = AgentServiceClient::new(connection)
             .renew(RenewRequest::default())
             .await
             .unwrap();
         (
-            ours,
+            client_context,
             String::from_utf8(answer.into_inner().chain_der[1].to_vec()).unwrap(),
         )
     };
-    let (ours, theirs) = call.instrument(tracing::info_span!("backup")).await;
-    let ((our_trace, our_span), (their_trace, their_span)) = (parts(&ours), parts(&theirs));
-    assert_eq!(our_trace, their_trace);
-    assert_ne!(our_span, their_span);
+    let (client_context, server_context) = call.instrument(tracing::info_span!("backup")).await;
+    let ((client_trace, client_span), (server_trace, server_span)) =
+        (parts(&client_context), parts(&server_context));
+    assert_eq!(client_trace, server_trace);
+    assert_ne!(client_span, server_span);
 
-    // The same through the text that a job offer carries; nonsense is passed over.
+    // The context also propagates through the text in a job offer. A malformed value is ignored.
     let offered = tracing::info_span!("job");
     set_parent(&offered, "nonsense");
-    set_parent(&offered, &ours);
-    let of_job = offered.in_scope(current_traceparent);
-    assert_eq!(parts(&of_job).0, our_trace);
+    set_parent(&offered, &client_context);
+    let job_context = offered.in_scope(current_traceparent);
+    assert_eq!(parts(&job_context).0, client_trace);
     assert_eq!(current_traceparent(), "", "outside of any span there is no trace");
 }

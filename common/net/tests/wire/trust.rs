@@ -1,4 +1,4 @@
-//! Who is let in: every way of not being who one should be is tried.
+//! Tests of mutual TLS authentication: valid identities are accepted and invalid or forged ones are rejected.
 
 use crate::fixture::{PATIENCE, Pki, Running, serve, who_am_i};
 use holdfast_core::{ClusterId, ErrorKind, HasKind as _};
@@ -42,17 +42,17 @@ async fn good_certificates_are_let_in_under_their_own_name() {
 
 #[tokio::test]
 async fn another_root_is_refused_on_both_sides() {
-    let (ours, theirs) = (Pki::new(), Pki::new());
+    let (ours, foreign) = (Pki::new(), Pki::new());
     let running = open_server(&ours).await;
-    // Their agent trusts our root but shows their certificate.
+    // A foreign agent trusts our root but presents a foreign certificate.
     assert!(
-        ours.call_as(&running, &theirs.issue(Role::Agent, "web1"))
+        ours.call_as(&running, &foreign.issue(Role::Agent, "web1"))
             .await
             .is_err()
     );
-    // Our agent meets their server.
-    let fault = theirs
-        .call_as(&running, &theirs.issue(Role::Agent, "web1"))
+    // A client that trusts only the foreign root rejects our server.
+    let fault = foreign
+        .call_as(&running, &foreign.issue(Role::Agent, "web1"))
         .await
         .unwrap_err();
     assert_eq!(fault.kind, ErrorKind::Unauthenticated, "{fault}");
@@ -63,19 +63,19 @@ async fn another_cluster_under_the_same_root_is_refused_on_both_sides() {
     let ours = Pki::new();
     let other = ours.of_another_cluster();
     let running = open_server(&ours).await;
-    // The client's own rule expects the cluster of its own certificate.
+    // The client's verifier expects the server to be in the cluster of the client's own certificate.
     let fault = ours
         .call_as(&running, &other.issue(Role::Agent, "web1"))
         .await
         .unwrap_err();
     assert_eq!(fault.kind, ErrorKind::Unauthenticated, "{fault}");
-    // A client without that rule is refused by the server.
+    // A client without that verifier is rejected by the server.
     assert!(
         raw_call(&running, &other.issue(Role::Agent, "web1"), &ours)
             .await
             .is_err()
     );
-    // The same raw client is let in with a certificate of ours: the refusal above had the right cause.
+    // Control: the same raw client is accepted with our certificate, so the cluster ID caused the rejection above.
     assert!(
         raw_call(&running, &ours.issue(Role::Agent, "web1"), &ours)
             .await
@@ -117,7 +117,7 @@ async fn expired_and_early_certificates_are_refused_but_agents_get_new_ones() {
 async fn a_new_ca_goes_on_where_the_old_one_ended() {
     let day = Duration::from_secs(24 * 3600);
     let (now, cluster) = (holdfast_core::now(), ClusterId::generate());
-    // The root ended long ago: who trusts it does not look at its date.
+    // The root expired long ago, but the validity of a trust anchor is not checked.
     let root = RootCa::generate(cluster, now - 30 * 365 * day).unwrap();
     let issuing = root.make_issuing_ca(cluster, now - (5 * 365 + 10) * day).unwrap();
     let mut pki = Pki {
@@ -128,8 +128,8 @@ async fn a_new_ca_goes_on_where_the_old_one_ended() {
     let agent = pki.issue_at(Role::Agent, "a", now - 40 * day);
     assert!(agent.expires_at().unwrap() < now, "it outlived its CA");
     let request = agent.key().certificate_request().unwrap();
-    let late = pki.issuing.issue(agent.identity(), &request, now).unwrap_err();
-    assert!(late.to_string().contains("admin renew"), "{late}");
+    let error = pki.issuing.issue(agent.identity(), &request, now).unwrap_err();
+    assert!(error.to_string().contains("admin renew"), "{error}");
 
     pki.issuing = pki.root.make_issuing_ca(cluster, now).unwrap();
     let running = open_server(&pki).await;
@@ -150,14 +150,14 @@ async fn an_issuing_ca_cannot_make_an_admin() {
         .issue(&admin, &request, holdfast_core::now())
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Denied);
-    // Whoever captured the CA's key is not bound by our code.
+    // An attacker who has the CA's key can bypass that check.
     let forged = |role| forge(&pki, &key, &pki.identity(role, "mallory").to_string());
     assert!(pki.call_as(&running, &forged(Role::Admin)).await.is_err());
-    // The same forgery of an agent passes: the refusal above had the right cause.
+    // Control: a forged agent certificate is accepted, so the role caused the rejection above.
     assert!(pki.call_as(&running, &forged(Role::Agent)).await.is_ok());
 }
 
-/// A leaf made with the issuing CA's key by other means than ours.
+/// Signs a leaf directly with the issuing CA's key, bypassing Holdfast's checks.
 fn forge(pki: &Pki, key: &TlsKey, uri: &str) -> TlsIdentity {
     let pair = |key: &TlsKey| KeyPair::try_from(key.pkcs8()).unwrap();
     let issuer = Issuer::from_ca_cert_der(pki.issuing.certificate(), pair(pki.issuing.key())).unwrap();
@@ -180,7 +180,7 @@ async fn an_agents_certificate_cannot_serve() {
         Server::bind("127.0.0.1:0", &tls, Arc::new(AllowAll)).await,
         Err(NetError::Invalid(_))
     ));
-    // An impostor with a server of its own, with the right DNS name or without.
+    // An impostor runs its own server, with or without the controllers' DNS name.
     let mut with_name = CertificateParams::new(vec![CONTROLLER_DNS_NAME.to_owned()]).unwrap();
     with_name
         .subject_alt_names
@@ -194,12 +194,12 @@ async fn an_agents_certificate_cannot_serve() {
     let leaf = with_name
         .signed_by(&KeyPair::try_from(agent.key().pkcs8()).unwrap(), &issuer)
         .unwrap();
-    let dressed_up = TlsIdentity::new(
+    let with_controller_name = TlsIdentity::new(
         vec![leaf.into(), pki.issuing.certificate().clone()],
         agent.key().clone(),
     )
     .unwrap();
-    for impostor in [agent.clone(), dressed_up] {
+    for impostor in [agent.clone(), with_controller_name] {
         let address = impostor_server(&impostor).await;
         let tls = ClientTls::new(&agent, pki.root.certificate()).unwrap();
         let error = connect(&[address], &tls, &ConnectOptions::default())
@@ -231,8 +231,8 @@ fn private_key(identity: &TlsIdentity) -> PrivateKeyDer<'static> {
     PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(identity.key().pkcs8().to_vec()))
 }
 
-/// A TLS client of rustls alone, which trusts our root and shows `identity`; reads one byte of the server's
-/// HTTP/2 settings, which come only after the client's certificate was accepted.
+/// Connects with a plain rustls client that trusts our root and presents `identity`. Reads one byte of the server's
+/// HTTP/2 settings, which are sent only after the client's certificate is accepted.
 async fn raw_call(running: &Running, identity: &TlsIdentity, ours: &Pki) -> std::io::Result<()> {
     let mut stream = raw_client(running, Some(identity), ours, &[&rustls::version::TLS13]).await?;
     stream
@@ -295,7 +295,7 @@ async fn plaintext_is_not_answered() {
     let _ = tokio::time::timeout(PATIENCE, socket.read_to_end(&mut answer))
         .await
         .unwrap();
-    // A TLS alert at most.
+    // The server sends at most a TLS alert.
     assert!(answer.is_empty() || answer[0] == 0x15, "{answer:?}");
 }
 
@@ -342,15 +342,15 @@ async fn requests_for_certificates_are_checked() {
     );
     assert!(pki.issuing.issue(&agent, b"nonsense", now).is_err());
     assert!(pki.issuing.issue(&agent, &vec![0x30; 64 * 1024], now).is_err());
-    // What a request says about its owner counts for nothing.
+    // The names in a certificate request are ignored.
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec![CONTROLLER_DNS_NAME.to_owned()]).unwrap();
     let admin = pki.identity(Role::Admin, "mallory").to_string();
     params
         .subject_alt_names
         .push(SanType::URI(admin.try_into().unwrap()));
-    let greedy = params.serialize_request(&key).unwrap();
-    let chain = pki.issuing.issue(&agent, greedy.der(), now).unwrap();
+    let with_extra_names = params.serialize_request(&key).unwrap();
+    let chain = pki.issuing.issue(&agent, with_extra_names.der(), now).unwrap();
     assert_eq!(
         holdfast_net::Identity::from_certificate(&chain[0]).unwrap(),
         agent

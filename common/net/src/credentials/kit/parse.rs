@@ -1,4 +1,5 @@
-//! A recovery kit as people type, mail or scan it: what carries no meaning is forgiven, and a mistake is located.
+//! Parses a recovery kit that was typed, mailed or scanned. Insignificant differences are tolerated, and mistakes are
+//! located.
 
 use holdfast_core::text::is_blank;
 use zeroize::Zeroizing;
@@ -16,55 +17,55 @@ const KEYS: [&str; 9] = [
     "root-key",
     CHECK,
 ];
-/// Begins the comment with a check for each line.
+/// The label of the comment lines that hold the per-line checks.
 const LINE_CHECKS: &str = "line-checks:";
-/// Digits of the checksum, and of one line's check.
+/// Number of digits in the checksum, and in one line's check.
 const CHECK_LEN: usize = 16;
 const LINE_CHECK_LEN: usize = 4;
-/// Longer than the longest value, the root's certificate.
+/// Capacity reserved for a value. It exceeds the longest one, the root certificate.
 const VALUE_LEN: usize = 1024;
-/// Most characters among which a wrong one is searched for; a kit has a quarter of that.
+/// Maximum number of characters that are searched for a single mistake; four times the size of a kit.
 const SEARCHED_MAX: usize = 4096;
-/// What values are written with.
+/// The characters that can occur in values.
 const ALPHABET: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/=-_.";
 
 /// Keys and values in order, without the checksum.
 type Fields = Vec<(&'static str, Zeroizing<String>)>;
 
-/// The lines of a kit from its first entry to its checksum.
+/// The parsed lines of a kit, from its first entry to its checksum.
 #[derive(Default)]
 pub(super) struct Typed {
     lines: Vec<Line>,
     check: String,
     line_checks: Vec<String>,
-    /// The first line whose key is none of a kit.
+    /// The number of the first line with an unknown key.
     unknown: Option<usize>,
 }
 
 struct Line {
-    /// In the text, from 1.
+    /// The line number in the text, starting at 1.
     number: usize,
     key: &'static str,
-    /// It goes on with the value above it.
+    /// Whether the line continues the previous value.
     is_continuation: bool,
     value: Zeroizing<String>,
 }
 
 impl Typed {
     pub(super) fn read(text: &str) -> Self {
-        let mut typed = Self::default();
+        let mut parsed = Self::default();
         let mut current = None;
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.trim_matches(|char| is_blank(char) || char == '>');
             if let Some((_, checks)) = line.split_once(LINE_CHECKS) {
-                typed.line_checks.extend(
+                parsed.line_checks.extend(
                     checks
                         .split_whitespace()
                         .map(|check| canonical(CHECK, check).to_string()),
                 );
                 continue;
             }
-            if line.is_empty() || line.starts_with('#') || !typed.check.is_empty() {
+            if line.is_empty() || line.starts_with('#') || !parsed.check.is_empty() {
                 continue;
             }
             let entry = line.split_once(':');
@@ -72,16 +73,16 @@ impl Typed {
                 let key = key.trim_matches(is_blank);
                 match KEYS.into_iter().find(|known| known.eq_ignore_ascii_case(key)) {
                     known if current.is_none() => current = known.filter(|known| *known == FIRST),
-                    None => typed.unknown = typed.unknown.or(Some(number)),
+                    None => parsed.unknown = parsed.unknown.or(Some(number)),
                     known => current = known,
                 }
             }
             let Some(key) = current else { continue };
             let value = canonical(key, entry.map_or(line, |(_, value)| value));
             if key == CHECK {
-                typed.check.push_str(&value);
+                parsed.check.push_str(&value);
             } else {
-                typed.lines.push(Line {
+                parsed.lines.push(Line {
                     number,
                     key,
                     is_continuation: entry.is_none(),
@@ -89,14 +90,14 @@ impl Typed {
                 });
             }
         }
-        typed
+        parsed
     }
 
     pub(super) fn fields(&self) -> Fields {
         let mut fields = Fields::new();
         for line in &self.lines {
             if !line.is_continuation {
-                // Room for a whole key: what a text leaves behind while it grows is not wiped.
+                // Reserve space for a whole key, because buffers that are freed by reallocation are not zeroed.
                 fields.push((line.key, Zeroizing::new(String::with_capacity(VALUE_LEN))));
             }
             if let Some((_, value)) = fields.last_mut() {
@@ -110,7 +111,7 @@ impl Typed {
         checksum(&self.fields())
     }
 
-    /// The comment that follows the checksum.
+    /// The comment with the per-line checks, which follows the checksum.
     pub(super) fn line_checks(&self) -> String {
         let checks: Vec<String> = self.with_values().map(Line::check).collect();
         let rows = checks
@@ -121,7 +122,7 @@ impl Typed {
         std::iter::once(head.to_owned()).chain(rows).collect()
     }
 
-    /// Where the text differs from the kit that was printed; none when it does not.
+    /// Describes where the text differs from the printed kit; `None` if it matches.
     pub(super) fn mistake(&self) -> Option<String> {
         if let Some(number) = self.unknown {
             return Some(format!("in line {number}, the word before the colon is wrong"));
@@ -159,31 +160,34 @@ impl Typed {
         self.lines.iter().filter(|line| !line.value.is_empty())
     }
 
-    /// Without checks of lines: the line in which one character more, less or replaced gives the checksum.
+    /// For a kit without per-line checks: finds the line in which inserting, deleting or replacing one character yields
+    /// the checksum.
     fn search(&self) -> Option<&Line> {
         if self.lines.iter().map(|line| line.value.len() + 1).sum::<usize>() > SEARCHED_MAX {
             return None;
         }
         let mut fields = self.fields();
-        let (mut begun, mut offset) = (0, 0);
+        let (mut field_count, mut offset) = (0, 0);
         for line in &self.lines {
             if !line.is_continuation {
-                (begun, offset) = (begun + 1, 0);
+                (field_count, offset) = (field_count + 1, 0);
             }
-            let places = line.value.char_indices().map(|(at, char)| (at, char.len_utf8()));
-            let places = places
+            let edits = line.value.char_indices().map(|(at, char)| (at, char.len_utf8()));
+            let edits = edits
                 .flat_map(|(at, len)| [(at, len), (at, 0)])
                 .chain([(line.value.len(), 0)]);
-            for (at, len) in places {
+            for (at, len) in edits {
                 let from = offset + at;
-                for with in ALPHABET.split("") {
-                    fields[begun - 1].1.replace_range(from..from + len, with);
+                for replacement in ALPHABET.split("") {
+                    fields[field_count - 1]
+                        .1
+                        .replace_range(from..from + len, replacement);
                     if checksum(&fields) == self.check {
                         return Some(line);
                     }
-                    fields[begun - 1]
+                    fields[field_count - 1]
                         .1
-                        .replace_range(from..from + with.len(), &line.value[at..at + len]);
+                        .replace_range(from..from + replacement.len(), &line.value[at..at + len]);
                 }
             }
             offset += line.value.len();
@@ -198,8 +202,8 @@ impl Line {
     }
 }
 
-/// A value as it was printed: without blanks, and, where its alphabet leaves no doubt, in its own case and with digits for the
-/// letters that look like them.
+/// Normalises a value to its printed form. Blanks are removed. Where the value's alphabet is unambiguous, the case is
+/// corrected and look-alike letters become digits.
 fn canonical(key: &str, value: &str) -> Zeroizing<String> {
     let mut kept = Zeroizing::new(String::with_capacity(value.len()));
     kept.extend(

@@ -1,11 +1,12 @@
-//! The text format of Prometheus, version 0.0.4, which every collector reads.
+//! Converts OpenMetrics to the Prometheus text format, version 0.0.4, which every collector reads.
 //!
-//! It differs from OpenMetrics in the names that describe counters and infos, and knows neither units nor an end.
+//! That format uses different names in the descriptions of counters and infos, and has neither `UNIT` lines nor an
+//! `EOF` marker.
 
-/// The same metrics in that format.
+/// Converts OpenMetrics text to the Prometheus text format.
 pub(super) fn of_open_metrics(text: &str) -> String {
     let mut converted = String::with_capacity(text.len());
-    // Stands before the type on which its name depends.
+    // A `HELP` line is held back, because its name depends on the `TYPE` line that follows.
     let mut help = None;
     for line in text.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {

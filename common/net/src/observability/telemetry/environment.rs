@@ -34,7 +34,7 @@ pub(super) struct TlsFiles {
     pub client: Option<(PathBuf, PathBuf)>,
 }
 
-/// Looks up an environment variable.
+/// Reads settings through a function that looks up environment variables.
 pub(super) struct Environment<F>(pub F);
 
 impl<F: Fn(&str) -> Option<String>> Environment<F> {
@@ -62,7 +62,7 @@ impl<F: Fn(&str) -> Option<String>> Environment<F> {
 
     /// Returns whether the endpoint uses TLS. Errors do not quote the URL, which may contain a password.
     pub(super) fn check_endpoint(&self, setting: &str, url: &str) -> Result<bool> {
-        let invalid = |why: &str| NetError::Invalid(format!("{setting} {why}"));
+        let invalid = |reason: &str| NetError::Invalid(format!("{setting} {reason}"));
         let uri = url.parse::<http::Uri>().ok();
         let Some((scheme @ ("http" | "https"), authority)) =
             uri.as_ref().and_then(|uri| uri.scheme_str().zip(uri.authority()))

@@ -22,7 +22,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use zeroize::Zeroizing;
 
-/// Longest PEM file; a distribution's complete CA bundle fits.
+/// Maximum size of a PEM file. A distribution's complete CA bundle fits.
 const PEM_MAX: usize = 1024 * 1024;
 
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! The log in the form that systemd's journal reads from standard error: `<priority>text`, one line each.
+//! Formats log events as systemd's journal expects them on standard error: one `<priority>text` line per event.
 
 use std::fmt::{self, Write as _};
 use tracing::{Event, Level, Subscriber};
@@ -34,7 +34,7 @@ where
         context
             .field_format()
             .format_fields(Writer::new(&mut line), event)?;
-        // A line break would begin a record of its own, with whatever priority its text claims.
+        // A line break would start a new record, whose text could claim any priority.
         writeln!(
             writer,
             "<{}>{}",
@@ -44,7 +44,7 @@ where
     }
 }
 
-/// Priorities of syslog.
+/// Maps a level to its syslog priority.
 fn priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,

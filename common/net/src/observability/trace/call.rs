@@ -14,7 +14,7 @@ use tonic::{Code, Status, body::Body};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
-/// The span of one incoming call, child of the caller's.
+/// Creates the span of an incoming call, as a child of the caller's span.
 pub(crate) fn server_span(path: &str, peer: Option<&Identity>, headers: &HeaderMap) -> Span {
     let name = path.trim_start_matches('/');
     let span = tracing::info_span!(
