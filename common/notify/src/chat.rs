@@ -1,4 +1,4 @@
-//! Messages as chat services take them: each in the form that its documentation names, with foreign texts that stay texts.
+//! Builds the JSON payload for each chat service, escaping untrusted text so that it cannot become markup or a mention.
 
 use crate::{
     message::Message,
@@ -6,24 +6,29 @@ use crate::{
 };
 use serde_json::{Value, json};
 
-/// Names before one problem that many things have.
+/// Maximum number of subjects listed for one shared problem.
 const NAMES: usize = 5;
 
-/// Slack asks for at most 4 000 characters in `text` (it cuts at 40 000), docs.slack.dev/reference/methods/chat.postMessage.
+/// Slack recommends at most 4 000 characters in `text` and truncates at 40 000:
+/// docs.slack.dev/reference/methods/chat.postMessage.
 const SLACK_ROOM: usize = 3_800;
 
-/// Discord takes 4 096 characters in an embed's description and 6 000 in all embeds, docs.discord.com/developers/resources/message#embed-limits.
+/// Discord allows 4 096 characters in an embed's description and 6 000 in all embeds:
+/// docs.discord.com/developers/resources/message#embed-limits.
 const DISCORD_ROOM: usize = 4_000;
 
-/// Telegram takes 4 096 characters, core.telegram.org/bots/api#sendmessage. Its offsets count UTF-16 units, and so do we. The rest is the subject's.
+/// Telegram allows 4 096 characters: core.telegram.org/bots/api#sendmessage. Lengths are counted in UTF-16 units, like
+/// Telegram's offsets. The remainder is reserved for the subject.
 const TELEGRAM_ROOM: usize = 3_700;
 
-/// Teams takes 28 KB, learn.microsoft.com/microsoftteams/platform/webhooks-and-connectors/how-to/add-incoming-webhook; some met the end at 21 KB.
+/// Teams documents a limit of 28 KB, but some users report failures at 21 KB:
+/// learn.microsoft.com/microsoftteams/platform/webhooks-and-connectors/how-to/add-incoming-webhook.
 const TEAMS_ROOM: usize = 18_000;
-/// What a line costs there beside its text.
+/// Bytes of JSON that each line of a Teams card needs in addition to its text.
 const TEAMS_LINE: usize = 120;
 
-/// ntfy makes an attachment of what is longer than 4 096 bytes, and takes twice that as JSON, docs.ntfy.sh/publish/#limitations.
+/// ntfy turns a message over 4 096 bytes into an attachment, and accepts twice that as JSON:
+/// docs.ntfy.sh/publish/#limitations.
 const NTFY_ROOM: usize = 3_800;
 
 fn json_bytes(char: char) -> usize {
@@ -33,31 +38,35 @@ fn json_bytes(char: char) -> usize {
     }
 }
 
-/// Separates what belongs together for a machine; nobody sees it.
+/// An invisible character that is inserted to break up markup and mentions.
 const JOINER: char = '\u{2060}';
 
-/// A text in which `@name` names nobody. Telegram, and servers that take Slack's form (Mattermost), look for it in plain text, too. Addresses like
-/// `user@host` name nobody anyway, and stay as they are for who copies them.
+/// Breaks up each `@name` so that it does not mention anyone. Telegram and Slack-compatible servers (Mattermost) detect
+/// mentions even in plain text. Addresses such as `user@host` are not mentions and are left intact, so that they can be
+/// copied.
 fn without_mentions(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
-    let mut is_word = false;
+    let mut follows_word = false;
     for char in text.chars() {
         safe.push(char);
-        if char == '@' && !is_word {
+        if char == '@' && !follows_word {
             safe.push(JOINER);
         }
-        is_word = char.is_alphanumeric() || char == '_';
+        follows_word = char.is_alphanumeric() || char == '_';
     }
     safe
 }
 
-/// A text between fences of three backticks, which it cannot close.
+/// Wraps text in a triple-backtick code fence that the text itself cannot close.
 fn fenced(text: &str) -> String {
     format!("```\n{}\n```", text.replace('`', &format!("`{JOINER}")))
 }
 
-/// `{"text": …}`, docs.slack.dev/messaging/sending-messages-using-incoming-webhooks. Markup is off (`mrkdwn`), and `&`, `<`, `>` are escaped, without
-/// which `<!channel>` calls everybody (docs.slack.dev/messaging/formatting-message-text). A report is an attachment, where columns stay below one another.
+/// Builds a Slack payload, `{"text": …}`: docs.slack.dev/messaging/sending-messages-using-incoming-webhooks.
+///
+/// Markup (`mrkdwn`) is off, and `&`, `<` and `>` are escaped, or `<!channel>` would notify everyone
+/// (docs.slack.dev/messaging/formatting-message-text). A report is sent as an attachment, which keeps its columns
+/// aligned.
 pub(crate) fn slack(message: &Message) -> Value {
     let cost = |char: char| match char {
         '&' => 5,
@@ -69,7 +78,7 @@ pub(crate) fn slack(message: &Message) -> Value {
         let text = without_mentions(text).replace('&', "&amp;");
         text.replace('<', "&lt;").replace('>', "&gt;")
     };
-    let letter = Letter::new(
+    let rendered = Letter::new(
         message,
         Room {
             max: SLACK_ROOM,
@@ -77,25 +86,27 @@ pub(crate) fn slack(message: &Message) -> Value {
             names: NAMES,
         },
     );
-    let text = format!("{}\n{}", letter.subject, letter.body);
+    let text = format!("{}\n{}", rendered.subject, rendered.body);
     let mut body = json!({ "text": escaped(text.trim_end()), "mrkdwn": false });
-    if !letter.report.is_empty() {
+    if !rendered.report.is_empty() {
         body["attachments"] = json!([{
-            "text": escaped(&fenced(&letter.report)),
+            "text": escaped(&fenced(&rendered.report)),
             "mrkdwn_in": ["text"],
         }]);
     }
     body
 }
 
-/// docs.discord.com/developers/resources/webhook#execute-webhook: the subject as content, which phones show, the rest as an embed. Nobody is
-/// mentioned, whatever stands there (`allowed_mentions`), and a backslash makes markup text.
+/// Builds a Discord payload: docs.discord.com/developers/resources/webhook#execute-webhook.
+///
+/// The subject is the `content`, which phones display, and the rest is an embed. `allowed_mentions` disables all
+/// mentions, and markup characters are escaped with a backslash.
 pub(crate) fn discord(message: &Message) -> Value {
     fn is_markup(char: char) -> bool {
         matches!(char, '\\' | '`' | '*' | '_' | '~' | '|' | '<' | '>')
     }
     let cost = |char: char| char.len_utf16() + usize::from(is_markup(char) || char == '(');
-    // What is markup at the beginning of a line alone never stands there: lines begin with words of ours.
+    // Markup that applies only at the start of a line needs no escaping, because every line starts with our own text.
     let escaped = |text: &str| {
         let mut safe = String::with_capacity(text.len());
         for char in text.chars() {
@@ -104,10 +115,10 @@ pub(crate) fn discord(message: &Message) -> Value {
             }
             safe.push(char);
         }
-        // Links under other names.
+        // Break up masked links.
         safe.replace("](", &format!("]{JOINER}("))
     };
-    let letter = Letter::new(
+    let rendered = Letter::new(
         message,
         Room {
             max: DISCORD_ROOM,
@@ -115,26 +126,27 @@ pub(crate) fn discord(message: &Message) -> Value {
             names: NAMES,
         },
     );
-    let mut description = escaped(&letter.body);
-    if !letter.report.is_empty() {
-        description = format!("{description}\n{}", fenced(&letter.report));
+    let mut description = escaped(&rendered.body);
+    if !rendered.report.is_empty() {
+        description = format!("{description}\n{}", fenced(&rendered.report));
     }
     const RED: u32 = 0x00d9_3025;
     const GREEN: u32 = 0x001e_8e3e;
-    let is_well = message.new.is_empty() && message.open == 0;
-    let mut body = json!({ "content": escaped(&letter.subject), "allowed_mentions": { "parse": [] } });
+    let is_healthy = message.new.is_empty() && message.open == 0;
+    let mut body = json!({ "content": escaped(&rendered.subject), "allowed_mentions": { "parse": [] } });
     if !description.trim().is_empty() {
-        let color = if is_well { GREEN } else { RED };
+        let color = if is_healthy { GREEN } else { RED };
         body["embeds"] = json!([{ "description": description.trim(), "color": color }]);
     }
     body
 }
 
-/// core.telegram.org/bots/api#sendmessage: plain text, of which entities say what is bold or has columns. So nothing needs escaping.
+/// Builds a Telegram payload: core.telegram.org/bots/api#sendmessage. The text is plain, and `entities` mark the bold
+/// and preformatted ranges, so nothing needs escaping.
 pub(crate) fn telegram(message: &Message, chat: &str) -> Value {
     let units = |text: &str| text.encode_utf16().count();
     let cost = |char: char| char.len_utf16() + usize::from(char == '@');
-    let letter = Letter::new(
+    let rendered = Letter::new(
         message,
         Room {
             max: TELEGRAM_ROOM,
@@ -142,14 +154,14 @@ pub(crate) fn telegram(message: &Message, chat: &str) -> Value {
             names: NAMES,
         },
     );
-    let mut text = without_mentions(&letter.subject);
+    let mut text = without_mentions(&rendered.subject);
     let mut entities = vec![json!({ "type": "bold", "offset": 0, "length": units(&text) })];
-    if !letter.body.is_empty() {
-        text = format!("{text}\n\n{}", without_mentions(&letter.body));
+    if !rendered.body.is_empty() {
+        text = format!("{text}\n\n{}", without_mentions(&rendered.body));
     }
-    if !letter.report.is_empty() {
+    if !rendered.report.is_empty() {
         text.push_str("\n\n");
-        let report = without_mentions(&letter.report);
+        let report = without_mentions(&rendered.report);
         entities.push(json!({ "type": "pre", "offset": units(&text), "length": units(&report) }));
         text.push_str(&report);
     }
@@ -161,8 +173,11 @@ pub(crate) fn telegram(message: &Message, chat: &str) -> Value {
     })
 }
 
-/// An Adaptive Card for a workflow "When a Teams webhook request is received", which took the place of the old connectors. Markdown is read in a
-/// `TextBlock`, not in a `TextRun` (learn.microsoft.com/microsoftteams/platform/task-modules-and-cards/cards/cards-format): hence one block a line.
+/// Builds an Adaptive Card for the workflow "When a Teams webhook request is received", which replaced the old
+/// connectors.
+///
+/// Each line is a separate block with a `TextRun`, because Teams interprets Markdown in a `TextBlock` but not in a
+/// `TextRun` (learn.microsoft.com/microsoftteams/platform/task-modules-and-cards/cards/cards-format).
 pub(crate) fn teams(message: &Message) -> Value {
     let cost = |char: char| match char {
         '\n' => TEAMS_LINE,
@@ -170,7 +185,7 @@ pub(crate) fn teams(message: &Message) -> Value {
         char => json_bytes(char),
     };
     let block = |run: Value| json!({ "type": "RichTextBlock", "spacing": "None", "inlines": [run] });
-    let letter = Letter::new(
+    let rendered = Letter::new(
         message,
         Room {
             max: TEAMS_ROOM,
@@ -179,12 +194,12 @@ pub(crate) fn teams(message: &Message) -> Value {
         },
     );
     let mut blocks = vec![block(
-        json!({ "type": "TextRun", "text": letter.subject, "weight": "Bolder" }),
+        json!({ "type": "TextRun", "text": rendered.subject, "weight": "Bolder" }),
     )];
-    let body = letter.body.lines().filter(|line| !line.is_empty());
+    let body = rendered.body.lines().filter(|line| !line.is_empty());
     blocks.extend(body.map(|line| block(json!({ "type": "TextRun", "text": line }))));
-    blocks.extend(letter.report.lines().map(|line| {
-        // Of several blanks only the first is shown, and no block is empty.
+    blocks.extend(rendered.report.lines().map(|line| {
+        // Teams collapses consecutive spaces, and a block must not be empty.
         let line = match line {
             "" => "\u{a0}".to_owned(),
             line => line.replace("  ", "\u{a0} "),
@@ -207,11 +222,12 @@ pub(crate) fn teams(message: &Message) -> Value {
     })
 }
 
-/// docs.ntfy.sh/publish/#publish-as-json, which goes to the server's root. Titles in headers could not be any text.
+/// Builds an ntfy payload, which is posted to the server's root: docs.ntfy.sh/publish/#publish-as-json. JSON is used
+/// because a title in an HTTP header cannot hold arbitrary text.
 pub(crate) fn ntfy(message: &Message, topic: &str) -> Value {
     const HIGH: u8 = 4;
     const USUAL: u8 = 3;
-    let letter = Letter::new(
+    let rendered = Letter::new(
         message,
         Room {
             max: NTFY_ROOM,
@@ -219,17 +235,17 @@ pub(crate) fn ntfy(message: &Message, topic: &str) -> Value {
             names: NAMES,
         },
     );
-    let is_bad = !message.new.is_empty();
-    let tags: &[&str] = match (is_bad, message.solved.is_empty()) {
+    let has_new_problems = !message.new.is_empty();
+    let tags: &[&str] = match (has_new_problems, message.solved.is_empty()) {
         (true, _) => &["warning"],
         (false, false) => &["white_check_mark"],
         (false, true) => &[],
     };
     json!({
         "topic": topic,
-        "title": letter.subject,
-        "message": letter.text(),
-        "priority": if is_bad { HIGH } else { USUAL },
+        "title": rendered.subject,
+        "message": rendered.text(),
+        "priority": if has_new_problems { HIGH } else { USUAL },
         "tags": tags,
     })
 }

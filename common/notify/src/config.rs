@@ -1,4 +1,4 @@
-//! `[notify.NAME]` of `controller.toml`: where messages go.
+//! The `[notify.NAME]` sections of `controller.toml`, which configure notification channels.
 
 pub(crate) mod url;
 
@@ -11,10 +11,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Most recipients of one mail: a list of more belongs to the mail server.
+/// Maximum number of recipients of one mail. A longer list belongs on the mail server.
 const PEOPLE_MAX: usize = 50;
 
-/// A way on which messages go out: exactly one of `email`, `webhook`, `ping`, `program`.
+/// A notification channel. Exactly one of `email`, `webhook`, `ping` and `program` must be set.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ChannelConfig {
@@ -25,7 +25,7 @@ pub struct ChannelConfig {
     min_severity: Option<Severity>,
 }
 
-/// What a section says.
+/// The delivery method that a channel's section selects.
 pub(crate) enum Channel<'c> {
     Email(&'c Email),
     Webhook(&'c Webhook),
@@ -62,14 +62,14 @@ pub(crate) struct Email {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Tls {
-    /// After a greeting in clear.
+    /// Upgraded to TLS after a plaintext greeting.
     Starttls,
-    /// From the start.
+    /// TLS from the first byte.
     Implicit,
     None,
 }
 
-/// An address to call, itself or in a file: whoever knows it can use it.
+/// A URL, given inline or in a file. It is a secret, because anyone who knows it can call it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(
     deny_unknown_fields,
@@ -92,7 +92,7 @@ pub(crate) struct Webhook {
     pub(crate) secret_file: Option<PathBuf>,
 }
 
-/// Whose form messages have.
+/// The service whose payload format a webhook uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Style {
@@ -104,7 +104,7 @@ pub(crate) enum Style {
     Generic,
 }
 
-/// Chats of Telegram are numbers, or names with an `@`.
+/// Deserialises a Telegram chat, which is a numeric ID or an `@name`.
 fn name_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "a chat ID or \"@name\"")]
@@ -129,10 +129,10 @@ impl ChannelConfig {
         config
     }
 
-    /// Whether all that can be known before a message is sent is as it should be. Files with secrets are not read.
+    /// Validates everything that can be checked without sending a message. Secret files are not read.
     ///
     /// # Errors
-    /// What is wrong, with the setting's name, and what to write.
+    /// A message that names the invalid setting and says how to correct it.
     pub fn check(&self) -> Result<(), String> {
         match self.channel()? {
             Channel::Email(email) => email.check(),
@@ -155,7 +155,7 @@ impl ChannelConfig {
         severity >= self.min_severity.unwrap_or_default()
     }
 
-    /// Whether it is an address that expects to be called each day ([`ping`](crate::ping)).
+    /// Whether the channel is a monitoring URL that expects a daily call ([`ping`](crate::ping)).
     #[must_use]
     pub fn is_ping(&self) -> bool {
         matches!(self.channel(), Ok(Channel::Ping(_)))
@@ -169,14 +169,14 @@ impl ChannelConfig {
             program,
             min_severity: _,
         } = self;
-        let all = [
+        let methods = [
             email.as_ref().map(Channel::Email),
             webhook.as_ref().map(Channel::Webhook),
             ping.as_ref().map(Channel::Ping),
             program.as_ref().map(|command| Channel::Program(&command.0)),
         ];
-        let mut all = all.into_iter().flatten();
-        match (all.next(), all.next()) {
+        let mut methods = methods.into_iter().flatten();
+        match (methods.next(), methods.next()) {
             (Some(channel), None) => Ok(channel),
             (None, _) => Err("no delivery method is set; set one of email, webhook, ping or program".into()),
             (Some(_), Some(_)) => Err(
@@ -219,23 +219,23 @@ impl Email {
         Ok(())
     }
 
-    /// Host and port.
+    /// Parses `server` into host and port.
     pub(crate) fn server(&self) -> Result<(String, u16), String> {
         const SUBMISSION: u16 = 587;
-        let wrong = || {
+        let invalid = || {
             format!(
                 "email.server: {:?} is not HOST:PORT, such as \"smtp.example.com:587\"",
                 self.server
             )
         };
-        let url = Url::parse(&format!("smtp://{}", self.server)).map_err(|_| wrong())?;
+        let url = Url::parse(&format!("smtp://{}", self.server)).map_err(|_| invalid())?;
         let is_plain = matches!(url.path(), "" | "/") && url.query().is_none() && url.fragment().is_none();
         match url.host_str() {
             Some(host) if is_plain && url.username().is_empty() && url.password().is_none() => {
                 let host = host.trim_matches(['[', ']']).to_owned();
                 Ok((host, url.port().unwrap_or(SUBMISSION)))
             }
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 
@@ -247,14 +247,14 @@ impl Email {
         })
     }
 
-    /// Sender and recipients.
+    /// Parses the sender and the recipients.
     pub(crate) fn people(&self) -> Result<(Mailbox, Vec<Mailbox>), String> {
-        let person = |name: &str, text: &String| {
-            let read: Mailbox = text.parse().map_err(|_| {
+        let parse_mailbox = |name: &str, text: &String| {
+            let mailbox: Mailbox = text.parse().map_err(|_| {
                 format!("email.{name}: {text:?} is not a valid email address, such as \"ops@example.com\"")
             })?;
-            if read.email.to_string().is_ascii() {
-                Ok(read)
+            if mailbox.email.to_string().is_ascii() {
+                Ok(mailbox)
             } else {
                 Err(format!(
                     "email.{name}: {text:?} contains non-ASCII characters, which many mail servers reject; write \
@@ -268,23 +268,23 @@ impl Email {
                 self.to.len()
             ));
         }
-        let from = person("from", &self.from)?;
-        let to = self.to.iter().map(|text| person("to", text));
+        let from = parse_mailbox("from", &self.from)?;
+        let to = self.to.iter().map(|text| parse_mailbox("to", text));
         Ok((from, to.collect::<Result<_, String>>()?))
     }
 }
 
 impl Address {
-    fn check(&self, name: &str, is_good: impl Fn(&str) -> Result<(), String>) -> Result<(), String> {
+    fn check(&self, name: &str, validate: impl Fn(&str) -> Result<(), String>) -> Result<(), String> {
         check_file(&format!("{name}.url_file"), self.url_file.as_ref())?;
         match (&self.url, &self.url_file) {
-            (Some(url), None) => is_good(url.expose()).map_err(|why| format!("{name}.url: {why}")),
+            (Some(url), None) => validate(url.expose()).map_err(|reason| format!("{name}.url: {reason}")),
             (None, Some(_)) => Ok(()),
             _ => Err(format!("{name} needs either url or url_file, but not both")),
         }
     }
 
-    /// The address; from its file if it has one.
+    /// Returns the URL, reading it from `url_file` if that is set.
     pub(crate) async fn text(&self) -> Result<Secret, SendError> {
         match (&self.url, &self.url_file) {
             (_, Some(file)) => Secret::word(file).await,

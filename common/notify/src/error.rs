@@ -1,8 +1,8 @@
-//! Why a message did not get through, what helps, and whether trying again can.
+//! Delivery errors, with a hint for the operator and advice on whether to retry.
 
 use std::time::Duration;
 
-/// Longest time for which another side can ask to be left alone.
+/// Maximum retry delay that a receiver can request.
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Advice for a server that presents a CA certificate as its own, which is what `openssl req -x509` creates by default.
@@ -10,18 +10,18 @@ pub(crate) fn ca_certificate_hint(error: &str) -> Option<&'static str> {
     error.contains("CaUsedAsEndEntity").then_some("the server presents a CA certificate; issue one with CA:FALSE (openssl req -x509 -addext basicConstraints=critical,CA:FALSE)")
 }
 
-/// Whether sending the same again can succeed.
+/// Whether and when a failed delivery may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// Only after somebody has changed something.
+    /// A retry cannot succeed until an operator fixes the cause.
     Never,
-    /// When the caller likes.
+    /// The caller may retry at any time.
     Soon,
-    /// Not before this time is over: the other side asked for it.
+    /// The receiver asked the caller to wait this long.
     After(Duration),
 }
 
-/// A message that did not get through, or not to all. Its text says why and what helps, and holds no secret.
+/// A delivery that failed for some or all recipients. The text gives the reason and a hint, and contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}{}", self.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default())]
 pub struct SendError {
@@ -65,7 +65,7 @@ impl SendError {
         self
     }
 
-    /// Whether others than those who are named got the message: once more, they would get it again.
+    /// Whether some recipients did receive the message, so that a full retry would send them a duplicate.
     #[must_use]
     pub fn has_reached_some(&self) -> bool {
         self.has_reached_some
@@ -82,7 +82,7 @@ impl SendError {
         &self.deferred
     }
 
-    /// Whether trying again can help.
+    /// Whether and when to retry.
     #[must_use]
     pub fn retry(&self) -> Retry {
         self.retry

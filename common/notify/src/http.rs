@@ -1,4 +1,4 @@
-//! One request over HTTP, and what its answer means.
+//! Sends one HTTP request and translates a failure into a `SendError`.
 
 use crate::{
     error::{Retry, SendError, ca_certificate_hint},
@@ -8,22 +8,22 @@ use crate::{
 use reqwest::{Client, Response, StatusCode, Url, header::RETRY_AFTER, redirect};
 use std::{error::Error as _, time::Duration};
 
-/// Longest time for connecting; another address of the same name is tried then.
+/// Timeout for connecting to one IP address. The host's next address is then tried.
 const CONNECT: Duration = Duration::from_secs(10);
-/// What is read of an answer, in bytes. What went wrong stands at its beginning.
+/// Maximum number of response bytes to read. An error's reason comes at the start.
 const ANSWER_MAX: usize = 4 << 10;
-/// What is told of an answer, in characters.
+/// Maximum number of response characters to quote in an error.
 const EXCERPT_MAX: usize = 200;
 
-/// A request: with a body it is a POST, without one a GET.
+/// An HTTP request: a POST if it has a body, otherwise a GET.
 pub(crate) struct Request {
     pub(crate) url: Url,
     /// Content type and content.
     pub(crate) body: Option<(&'static str, Vec<u8>)>,
     pub(crate) headers: Vec<(&'static str, String)>,
-    /// What may not be told of it, beside the address.
+    /// Secrets to redact from errors, in addition to the URL.
     pub(crate) hidden: Hidden,
-    /// What helps where this service refuses with that status.
+    /// Service-specific hints by HTTP status.
     pub(crate) hints: &'static [(u16, &'static str)],
 }
 
@@ -38,7 +38,7 @@ impl Request {
         }
     }
 
-    /// The beginning of the answer, when it is a good one.
+    /// Sends the request and, on success, returns the start of the response body.
     pub(crate) async fn send(mut self) -> Result<String, SendError> {
         self.hidden.add_url(&self.url);
         let host = self.url.host_str().unwrap_or_default().to_owned();
@@ -55,19 +55,24 @@ impl Request {
         }
         let response = request.send().await.map_err(|error| self.failure(&host, error))?;
         let (status, headers) = (response.status(), response.headers().clone());
-        let answer = beginning(response).await;
+        let response_body = beginning(response).await;
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response_body);
         }
         let header = |name| headers.get(name)?.to_str().ok();
         if status.is_redirection() {
-            // Following would carry the address's secrets, and a message, to somebody else.
-            let to = header(reqwest::header::LOCATION).and_then(|to| self.url.join(to).ok());
-            let to = to.map_or("another URL".into(), |to| {
-                format!("{}://{}", to.scheme(), to.host_str().unwrap_or_default())
+            // Following a redirect would send the URL's secrets and the message to another server.
+            let location =
+                header(reqwest::header::LOCATION).and_then(|location| self.url.join(location).ok());
+            let location = location.map_or("another URL".into(), |location| {
+                format!(
+                    "{}://{}",
+                    location.scheme(),
+                    location.host_str().unwrap_or_default()
+                )
             });
-            let why = format!("{host} redirects to {}", self.hidden.hide(&to));
-            return Err(SendError::never(why).hint("configure the URL that it redirects to"));
+            let message = format!("{host} redirects to {}", self.hidden.hide(&location));
+            return Err(SendError::never(message).hint("configure the URL that it redirects to"));
         }
         let seconds = header(RETRY_AFTER).and_then(|seconds| seconds.trim().parse().ok());
         let retry = match status {
@@ -79,7 +84,7 @@ impl Request {
             Some(seconds) => Retry::After(Duration::from_secs(seconds)),
             None => Retry::Soon,
         };
-        let excerpt = match excerpt(&answer, &self.hidden) {
+        let excerpt = match excerpt(&response_body, &self.hidden) {
             text if text.is_empty() => String::new(),
             text => format!(": {text}"),
         };
@@ -91,8 +96,8 @@ impl Request {
     }
 
     fn hint(&self, status: StatusCode) -> Option<&'static str> {
-        let own = self.hints.iter().find(|(code, _)| *code == status.as_u16());
-        own.map(|(_, hint)| *hint).or(match status {
+        let specific = self.hints.iter().find(|(code, _)| *code == status.as_u16());
+        specific.map(|(_, hint)| *hint).or(match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                 Some("the URL or its token was rejected; get a new one from the service")
             }
@@ -103,33 +108,37 @@ impl Request {
         })
     }
 
-    /// Why there is no answer. Errors of the library name the address: it is taken out.
+    /// Converts a transport error. The library's errors quote the URL, so it is removed.
     fn failure(&self, host: &str, error: reqwest::Error) -> SendError {
-        let is_ours = error.is_builder();
+        let is_builder_error = error.is_builder();
         let error = error.without_url();
-        let mut why = error.to_string();
+        let mut message = error.to_string();
         let mut source = error.source();
         while let Some(cause) = source {
-            why = cause.to_string();
+            message = cause.to_string();
             source = cause.source();
         }
-        let hint = if why.contains("No CA certificates") {
+        let hint = if message.contains("No CA certificates") {
             "install the system's CA certificates (package ca-certificates)"
-        } else if let Some(hint) = ca_certificate_hint(&why) {
+        } else if let Some(hint) = ca_certificate_hint(&message) {
             hint
-        } else if why.contains("certificate") {
+        } else if message.contains("certificate") {
             "if a private CA signed the certificate, add that CA to the trusted ones \
              (update-ca-certificates)"
         } else {
             "check the URL, this machine's network and, if you use a proxy, HTTPS_PROXY"
         };
-        let why = wording::line(&self.hidden.hide(&why));
-        let retry = if is_ours { Retry::Never } else { Retry::Soon };
-        SendError::new(retry, format!("{host} cannot be reached: {why}")).hint(hint)
+        let message = wording::line(&self.hidden.hide(&message));
+        let retry = if is_builder_error {
+            Retry::Never
+        } else {
+            Retry::Soon
+        };
+        SendError::new(retry, format!("{host} cannot be reached: {message}")).hint(hint)
     }
 }
 
-/// A client for one request. Proxies are those of the environment, which on this machine itself would only be in the way.
+/// Builds a client for one request. It uses the proxies from the environment, except for loopback hosts.
 fn client(url: &Url) -> reqwest::Result<Client> {
     let builder = || {
         let builder = Client::builder()
@@ -143,13 +152,13 @@ fn client(url: &Url) -> reqwest::Result<Client> {
         }
     };
     match builder().build() {
-        // Systems without certificates are enough where none is asked for.
+        // Plain HTTP also works on a system without CA certificates.
         Err(_) if url.scheme() == "http" => builder().tls_certs_only([]).build(),
         client => client,
     }
 }
 
-/// Whether a host's name or address is this machine's own for itself.
+/// Whether a host is `localhost` or a loopback address.
 pub(crate) fn is_this_machine(host: &str) -> bool {
     let host = host.trim_matches(['[', ']']);
     let address = host.parse::<std::net::IpAddr>();
@@ -158,7 +167,7 @@ pub(crate) fn is_this_machine(host: &str) -> bool {
 
 async fn beginning(mut response: Response) -> String {
     let mut bytes = Vec::new();
-    // What breaks off says as much as it says.
+    // If the body is cut off, use the part that arrived.
     while let Ok(Some(chunk)) = response.chunk().await {
         bytes.extend_from_slice(&chunk);
         if bytes.len() >= ANSWER_MAX {
@@ -169,23 +178,23 @@ async fn beginning(mut response: Response) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// What an answer says to people.
-fn excerpt(answer: &str, hidden: &Hidden) -> String {
-    let text = match serde_json::from_str(answer) {
+/// Extracts a short, redacted, human-readable reason from a response body.
+fn excerpt(response_body: &str, redactor: &Hidden) -> String {
+    let text = match serde_json::from_str(response_body) {
         Ok(json) => reason(&json).unwrap_or_default().to_owned(),
-        // A page for browsers.
-        Err(_) if answer.trim_start().starts_with('<') => String::new(),
-        Err(_) => answer.to_owned(),
+        // Do not quote an HTML page.
+        Err(_) if response_body.trim_start().starts_with('<') => String::new(),
+        Err(_) => response_body.to_owned(),
     };
-    let room = wording::Room {
+    let budget = wording::Room {
         max: EXCERPT_MAX,
         cost: |_| 1,
         names: 0,
     };
-    room.cut(&wording::line(&hidden.hide(&text)))
+    budget.cut(&wording::line(&redactor.hide(&text)))
 }
 
-/// The reason in an error of Telegram, Discord, Power Automate, ntfy, Uptime Kuma.
+/// Finds the reason in a JSON error from Telegram, Discord, Power Automate, ntfy or Uptime Kuma.
 fn reason(json: &serde_json::Value) -> Option<&str> {
     let names = ["description", "message", "error", "msg"];
     names.iter().find_map(|name| match json.get(name)? {

@@ -1,4 +1,4 @@
-//! Tells people and programs what a backup system has to say: by e-mail, chat, HTTP, a monitored ping address, or a program.
+//! Delivers notifications by email, chat, HTTP webhook, monitoring ping or an external program.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(
@@ -34,22 +34,23 @@ pub use severity::Severity;
 use config::Channel;
 use std::{future::Future, time::Duration};
 
-/// Longest that one attempt takes, whatever the other side does.
+/// Timeout for one whole delivery attempt.
 const ATTEMPT: Duration = Duration::from_secs(30);
 
-/// Sends a message over a channel, in one attempt of at most 30 s. A ping address hears whether anything is wrong.
+/// Sends a message over a channel, in one attempt of at most 30 s. A ping channel is signalled success or failure,
+/// depending on whether there are problems.
 ///
 /// # Errors
-/// What went wrong and what helps; [`SendError::retry`] says whether the caller should try again.
+/// The reason and a hint. [`SendError::retry`] indicates whether the caller should retry.
 pub async fn send(config: &ChannelConfig, message: &Message) -> Result<(), SendError> {
     send_within(ATTEMPT, config, message).await
 }
 
-/// Calls a ping address (one that raises an alarm by itself when nothing calls it for too long) in one attempt of at most 30 s.
-/// After a good day the state is `Ok`, else it is the text that says what is wrong.
+/// Calls a ping URL, in one attempt of at most 30 s. The monitoring service behind it raises an alarm if it is not
+/// called for too long. `state` is `Ok` if the day had no problems, and otherwise describes them.
 ///
 /// # Errors
-/// As [`send`]; also when the channel is no ping address ([`ChannelConfig::is_ping`]).
+/// Same as [`send`]; also if the channel is not a ping channel ([`ChannelConfig::is_ping`]).
 pub async fn ping(config: &ChannelConfig, state: Result<(), &str>) -> Result<(), SendError> {
     match config.channel().map_err(SendError::never)? {
         Channel::Ping(address) => within(ATTEMPT, ping::call(address, state)).await,
@@ -75,8 +76,8 @@ async fn within(
     attempt: impl Future<Output = Result<(), SendError>>,
 ) -> Result<(), SendError> {
     tokio::time::timeout(limit, attempt).await.unwrap_or_else(|_| {
-        let why = format!("delivery timed out after {} s", limit.as_secs());
-        Err(SendError::soon(why)
+        let reason = format!("delivery timed out after {} s", limit.as_secs());
+        Err(SendError::soon(reason)
             .hint("the receiver is not responding, or a firewall is dropping the traffic"))
     })
 }

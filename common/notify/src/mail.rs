@@ -1,4 +1,4 @@
-//! Messages by e-mail: plain text, handed to the user's own mail server.
+//! Sends notifications as plain-text email through the user's SMTP server.
 
 use crate::{
     config::{Email, Tls},
@@ -23,14 +23,14 @@ use lettre::{
 };
 use std::time::Duration;
 
-/// Longest time for connecting to one address of the server; then the next one is tried.
+/// Timeout for connecting to one of the server's addresses. The next one is then tried.
 const CONNECT: Duration = Duration::from_secs(10);
-/// A mail that people still read, in bytes. Servers take megabytes.
+/// Maximum size of a mail's text in bytes. The limit is for readability; servers accept megabytes.
 const ROOM: usize = 200_000;
-/// Longest text of a server that is told, in characters.
+/// Maximum number of characters of a server reply to quote in an error.
 const ANSWER_MAX: usize = 300;
 
-/// One attempt: where to, and what may not be told of it.
+/// One delivery attempt: the server's name, and the secrets to redact from errors.
 struct Attempt {
     server: String,
     hidden: Hidden,
@@ -46,7 +46,7 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
     let login = match (&config.user, &config.password_file) {
         (Some(user), Some(file)) => {
             let password = Secret::password(file).await?;
-            // Some servers repeat what they did not understand, as they got it.
+            // Some servers echo a command that they did not understand, including the encoded password.
             attempt.hidden.add(password.expose());
             attempt.hidden.add(&BASE64.encode(password.expose()));
             attempt
@@ -58,50 +58,53 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
     };
     let mail = compose(&from, &to, message)?;
     let name = ClientId::Domain(from.email.domain().to_owned());
-    let mut line = attempt
+    let mut connection = attempt
         .connect((&host, port), config.tls(&host, port), &name)
         .await?;
     if let Some(login) = &login {
         const WAYS: &[Mechanism] = &[Mechanism::Plain, Mechanism::Login];
-        if line.server_info().get_auth_mechanism(WAYS).is_none() {
-            let why = format!("mail server {host} does not support password authentication on port {port}");
-            return Err(SendError::never(why).hint("remove user and password_file, or try port 587 or 465"));
+        if connection.server_info().get_auth_mechanism(WAYS).is_none() {
+            let reason =
+                format!("mail server {host} does not support password authentication on port {port}");
+            return Err(
+                SendError::never(reason).hint("remove user and password_file, or try port 587 or 465")
+            );
         }
-        let answer = line.auth(WAYS, login).await;
-        answer.map_err(|error| {
+        let reply = connection.auth(WAYS, login).await;
+        reply.map_err(|error| {
             attempt
                 .failed("authentication failed", &error)
                 .hint("check user and password_file; many providers require an \"app password\"")
         })?;
     }
-    let refused = attempt.hand_over(&mut line, &from, &to, &mail).await?;
-    // The mail is there, however the connection ends.
-    let _ = line.quit().await;
+    let refused = attempt.hand_over(&mut connection, &from, &to, &mail).await?;
+    // The mail has been accepted, so a failed `QUIT` does not matter.
+    let _ = connection.quit().await;
     refused.map_or(Ok(()), |error| Err(error.but_reached_others()))
 }
 
 fn compose(from: &Mailbox, to: &[Mailbox], message: &Message) -> Result<Vec<u8>, SendError> {
-    let room = Room {
+    let budget = Room {
         max: ROOM,
         cost: char::len_utf8,
         names: 50,
     };
-    let letter = Letter::new(message, room);
+    let rendered = Letter::new(message, budget);
     let mut mail = lettre::Message::builder()
         .from(from.clone())
-        .subject(letter.subject.clone())
+        .subject(rendered.subject.clone())
         .date(holdfast_core::now())
         .message_id(Some(format!("<{}@{}>", message.id(), from.email.domain())))
         .header(ContentType::TEXT_PLAIN)
-        // So that nobody's holiday note answers (RFC 3834).
+        // Suppress out-of-office replies (RFC 3834).
         .raw_header(HeaderValue::new(
             HeaderName::new_from_ascii_str("Auto-Submitted"),
             "auto-generated".into(),
         ));
-    for person in to {
-        mail = mail.to(person.clone());
+    for recipient in to {
+        mail = mail.to(recipient.clone());
     }
-    match mail.body(format!("{}\n", letter.text())) {
+    match mail.body(format!("{}\n", rendered.text())) {
         Ok(mail) => Ok(mail.formatted()),
         Err(error) => Err(SendError::never(format!("cannot compose the message: {error}"))),
     }
@@ -121,49 +124,55 @@ impl Attempt {
                 Some(parameters.map_err(|error| self.failed("cannot set up TLS", &error))?)
             }
         };
-        let (wrapped, later) = match tls {
+        let (implicit_tls, starttls) = match tls {
             Tls::Implicit => (parameters, None),
             Tls::Starttls | Tls::None => (None, parameters),
         };
-        let line = AsyncSmtpConnection::connect_tokio1(server, Some(CONNECT), name, wrapped, None);
-        let mut line = line.await.map_err(|error| self.unreachable(server.1, &error))?;
-        if let Some(parameters) = later {
-            if !line.can_starttls() {
-                let why = format!(
+        let connection = AsyncSmtpConnection::connect_tokio1(server, Some(CONNECT), name, implicit_tls, None);
+        let mut connection = connection
+            .await
+            .map_err(|error| self.unreachable(server.1, &error))?;
+        if let Some(parameters) = starttls {
+            if !connection.can_starttls() {
+                let reason = format!(
                     "{} does not offer encryption (STARTTLS) on port {}",
                     self.server, server.1
                 );
-                return Err(SendError::never(why)
+                return Err(SendError::never(reason)
                     .hint("try port 465, or set tls = \"none\" if the network is trusted"));
             }
-            let encrypted = line.starttls(parameters, name).await;
+            let encrypted = connection.starttls(parameters, name).await;
             encrypted.map_err(|error| self.unreachable(server.1, &error))?;
         }
-        Ok(line)
+        Ok(connection)
     }
 
-    /// Hands the mail over for all whom the server accepts. Gives the error for the others: one who left may not keep it from the rest.
+    /// Submits the mail for all recipients that the server accepts, so that one invalid address does not block the
+    /// others. Returns the error for any rejected recipients.
     async fn hand_over(
         &self,
-        line: &mut AsyncSmtpConnection,
+        connection: &mut AsyncSmtpConnection,
         from: &Mailbox,
         to: &[Mailbox],
         mail: &[u8],
     ) -> Result<Option<SendError>, SendError> {
         let sender = Mail::new(Some(from.email.clone()), Vec::new());
-        let answer = line.command(sender).await;
-        answer.map_err(|error| self.failed(&format!("rejected the sender {}", from.email), &error))?;
+        let reply = connection.command(sender).await;
+        reply.map_err(|error| self.failed(&format!("rejected the sender {}", from.email), &error))?;
         let mut refused = Vec::new();
-        for person in to {
-            match line.command(Rcpt::new(person.email.clone(), Vec::new())).await {
+        for recipient in to {
+            match connection
+                .command(Rcpt::new(recipient.email.clone(), Vec::new()))
+                .await
+            {
                 Ok(_) => {}
-                Err(error) if error.status().is_some() => refused.push((&person.email, error)),
+                Err(error) if error.status().is_some() => refused.push((&recipient.email, error)),
                 Err(error) => return Err(self.failed("the connection was lost", &error)),
             }
         }
-        let is_for_some = refused.len() < to.len();
+        let is_any_accepted = refused.len() < to.len();
         // A temporary refusal takes precedence, so that the caller retries.
-        let telling = refused
+        let reported_index = refused
             .iter()
             .position(|(_, error)| error.is_transient())
             .unwrap_or(0);
@@ -171,25 +180,25 @@ impl Attempt {
             0 | 1 => String::new(),
             more => format!(" and {} more", more - 1),
         };
-        let refusal = refused.get(telling).map(|(who, error)| {
-            let end = if is_for_some {
+        let refusal = refused.get(reported_index).map(|(address, error)| {
+            let end = if is_any_accepted {
                 "; all other recipients were accepted"
             } else {
                 ""
             };
-            let what = format!("rejected the recipient {who}{others}{end}");
+            let context = format!("rejected the recipient {address}{others}{end}");
             let deferred = refused.iter().filter(|(_, error)| error.is_transient());
-            self.failed(&what, error)
+            self.failed(&context, error)
                 .hint("check `to`")
-                .with_deferred(deferred.map(|(who, _)| who.to_string()).collect())
+                .with_deferred(deferred.map(|(address, _)| address.to_string()).collect())
         });
         match refusal {
-            Some(refusal) if !is_for_some => return Err(refusal),
+            Some(refusal) if !is_any_accepted => return Err(refusal),
             _ => {}
         }
-        let not_taken = |error| self.failed("rejected the message", &error);
-        line.command(Data).await.map_err(not_taken)?;
-        line.message(mail).await.map_err(not_taken)?;
+        let message_rejected = |error| self.failed("rejected the message", &error);
+        connection.command(Data).await.map_err(message_rejected)?;
+        connection.message(mail).await.map_err(message_rejected)?;
         Ok(refusal)
     }
 
@@ -206,19 +215,19 @@ impl Attempt {
         error.hint(hint)
     }
 
-    /// The server's own words are in it, without what is secret.
-    fn failed(&self, what: &str, error: &SmtpError) -> SendError {
-        let room = Room {
+    /// Builds an error that quotes the server's reply, with secrets redacted.
+    fn failed(&self, context: &str, error: &SmtpError) -> SendError {
+        let budget = Room {
             max: ANSWER_MAX,
             cost: |_| 1,
             names: 0,
         };
-        let answer = room.cut(&wording::line(&self.hidden.hide(&error.to_string())));
-        let why = format!("mail server {}: {what}: {answer}", self.server);
+        let reply = budget.cut(&wording::line(&self.hidden.hide(&error.to_string())));
+        let reason = format!("mail server {}: {context}: {reply}", self.server);
         if error.is_permanent() || error.is_client() {
-            SendError::never(why)
+            SendError::never(reason)
         } else {
-            SendError::soon(why)
+            SendError::soon(reason)
         }
     }
 }

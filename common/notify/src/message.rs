@@ -1,46 +1,46 @@
-//! What there is to say, as its caller knows it and as programs get it.
+//! The content of a notification, and the JSON document that programs and generic webhooks receive.
 
 use crate::Severity;
 use aws_lc_rs::digest;
 use serde::Serialize;
 
-/// Problems of one sort in a document for programs; how many more there are is in it, too.
+/// Maximum number of new problems, and of resolved ones, in a JSON document. The document also counts the omitted ones.
 const PROBLEMS_MAX: usize = 1000;
 
-/// One message to everybody who reads a channel.
+/// One notification to a channel.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Message {
     /// The cluster's name.
     pub cluster: String,
-    /// What went wrong since the last message.
+    /// Problems that began since the last message.
     pub new: Vec<Problem>,
-    /// What was told before and is over.
+    /// Previously reported problems that are now resolved.
     pub solved: Vec<Problem>,
-    /// How many others were told before and go on.
+    /// The number of other previously reported problems that persist.
     pub open: u64,
-    /// A daily or weekly report: plain text in lines.
+    /// A daily or weekly report, as multi-line plain text.
     pub report: Option<String>,
-    /// Somebody tries whether messages arrive.
+    /// Whether this is a test of the channel.
     pub is_test: bool,
 }
 
-/// Something that is wrong.
+/// A problem to report.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// What has it, such as a source's name.
+    /// The affected resource, such as a source's name.
     pub subject: String,
-    /// What is wrong.
+    /// A description of the problem.
     pub text: String,
-    /// What helps; may be empty.
+    /// How to fix it; may be empty.
     pub remedy: String,
-    /// Since when, in Unix milliseconds; 0 if unknown.
+    /// When it began, in Unix milliseconds; 0 if unknown.
     pub since: u64,
     /// Absent from resolutions and from the notices of recovery plans.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
 }
 
-/// A message as programs get it, in JSON: its fields, with a subject line for people.
+/// The JSON form of a message: its fields, and a human-readable subject line.
 #[derive(Serialize)]
 struct Document<'m> {
     subject: &'m str,
@@ -49,7 +49,7 @@ struct Document<'m> {
     cluster: &'m str,
     new: &'m [Problem],
     solved: &'m [Problem],
-    /// How many of both did not fit.
+    /// The number of new and resolved problems that were omitted.
     left_out: usize,
     open: u64,
     report: Option<&'m str>,
@@ -84,12 +84,14 @@ impl Message {
             report: report.as_deref(),
             is_test: *is_test,
         };
-        // Strings and numbers alone: nothing of it can fail.
+        // Serialising only strings and numbers cannot fail.
         serde_json::to_vec(&document).unwrap_or_default()
     }
 
-    /// Names this message, and again when it is sent once more: by this receivers tell a repetition from news. What is said again in
-    /// another hour, as a reminder, is news: rather told twice than not at all. Each test is.
+    /// Returns an ID that stays the same when the message is resent, so that receivers can discard duplicates.
+    ///
+    /// The same content in a different hour, such as a reminder, gets a new ID: a duplicate is better than a lost
+    /// message. Every test message gets a new ID.
     pub(crate) fn id(&self) -> String {
         let mut hash = digest::Context::new(&digest::SHA256);
         hash.update(&serde_json::to_vec(self).unwrap_or_default());
@@ -97,7 +99,7 @@ impl Message {
         hash.update(&hour.to_le_bytes());
         if self.is_test {
             let mut random = [0; 16];
-            // Without random bytes two tests within an hour may count as one.
+            // Without random bytes, two tests within an hour may get the same ID.
             let _ = getrandom::fill(&mut random);
             hash.update(&random);
         }

@@ -1,4 +1,5 @@
-//! Addresses that expect a call each day and raise an alarm without it: healthchecks.io, Uptime Kuma, and what works like them.
+//! Calls monitoring URLs that expect a daily ping and raise an alarm without it: healthchecks.io, Uptime Kuma and
+//! compatible services.
 
 use crate::{
     config::{Address, url},
@@ -10,11 +11,12 @@ use crate::{
 use reqwest::Url;
 use std::time::Duration;
 
-/// healthchecks.io keeps the first 10 000 bytes, unless its owner set something else (github.com/healthchecks/healthchecks, http_api.md).
+/// healthchecks.io keeps the first 10 000 bytes by default (github.com/healthchecks/healthchecks, `http_api.md`).
 const TEXT_ROOM: usize = 10_000;
-/// Uptime Kuma gets the text within the address, of which proxies take some 8 KB, and a character can become 12 bytes there.
+/// Uptime Kuma receives the text in the URL. Proxies limit URLs to about 8 KB, and one character can take 12 bytes when
+/// encoded.
 const KUMA_ROOM: usize = 500;
-/// healthchecks.io takes five calls a minute.
+/// healthchecks.io accepts five calls per minute.
 const RATE_PAUSE: Duration = Duration::from_secs(60);
 
 fn room(max: usize) -> Room {
@@ -25,37 +27,45 @@ fn room(max: usize) -> Room {
     }
 }
 
-/// Whether anything is wrong, by a message.
+/// Signals success or failure, depending on whether the message has new or open problems.
 pub(crate) async fn send(address: &Address, message: &Message) -> Result<(), SendError> {
     if message.is_test || (message.new.is_empty() && message.open == 0) {
         return call(address, Ok(())).await;
     }
-    let letter = Letter::new(message, room(TEXT_ROOM / 2));
-    call(address, Err(&format!("{}\n\n{}", letter.subject, letter.text()))).await
+    let rendered = Letter::new(message, room(TEXT_ROOM / 2));
+    call(
+        address,
+        Err(&format!("{}\n\n{}", rendered.subject, rendered.text())),
+    )
+    .await
 }
 
 pub(crate) async fn call(address: &Address, state: Result<(), &str>) -> Result<(), SendError> {
     let url = url::address(address.text().await?.expose())
-        .map_err(|why| SendError::never(format!("url: {why}")))?;
-    let answer = request(url, state).send().await?;
-    // healthchecks.io answers 200 in any case where the address is a check's UUID.
-    if answer.starts_with("OK (not found)") {
-        let why = "the service has no check with this URL";
-        return Err(SendError::never(why).hint("copy the check's URL again"));
+        .map_err(|reason| SendError::never(format!("url: {reason}")))?;
+    let response = request(url, state).send().await?;
+    // For a URL with a check's UUID, healthchecks.io returns 200 even on failure.
+    if response.starts_with("OK (not found)") {
+        let reason = "the service has no check with this URL";
+        return Err(SendError::never(reason).hint("copy the check's URL again"));
     }
-    if answer.starts_with("OK (rate limited)") {
-        let why = "the service ignored this ping because its rate limit was exceeded";
-        return Err(SendError::new(Retry::After(RATE_PAUSE), why));
+    if response.starts_with("OK (rate limited)") {
+        let reason = "the service ignored this ping because its rate limit was exceeded";
+        return Err(SendError::new(Retry::After(RATE_PAUSE), reason));
     }
     Ok(())
 }
 
 fn request(mut url: Url, state: Result<(), &str>) -> Request {
     if url.path().contains("/api/push/") {
-        // Uptime Kuma: github.com/louislam/uptime-kuma, server/routers/api-router.js. The address that people copy has a state in it.
-        let is_ours = |name: &str| name == "status" || name == "msg";
-        let others = url.query_pairs().into_owned().filter(|(name, _)| !is_ours(name));
-        let others: Vec<_> = others.collect();
+        // Uptime Kuma (github.com/louislam/uptime-kuma, server/routers/api-router.js). The URL that users copy already
+        // contains a status, which is replaced.
+        let is_status_param = |name: &str| name == "status" || name == "msg";
+        let other_params = url
+            .query_pairs()
+            .into_owned()
+            .filter(|(name, _)| !is_status_param(name));
+        let other_params: Vec<_> = other_params.collect();
         let (status, text) = match state {
             Ok(()) => ("up", "OK".to_owned()),
             Err(text) => ("down", room(KUMA_ROOM).cut(text)),
@@ -65,7 +75,7 @@ fn request(mut url: Url, state: Result<(), &str>) -> Request {
             .clear()
             .append_pair("status", status)
             .append_pair("msg", &text);
-        query.extend_pairs(others);
+        query.extend_pairs(other_params);
         drop(query);
         return Request::new(url, None);
     }

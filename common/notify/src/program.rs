@@ -1,4 +1,4 @@
-//! Messages to a program of the user's: JSON on its standard input, without a shell.
+//! Delivers a message by running the user's program, without a shell, with JSON on its standard input.
 
 use crate::{error::SendError, message::Message, wording};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -8,12 +8,12 @@ use tokio::{
     process::Command,
 };
 
-/// What is kept of a program's standard error: its end, where the reason stands.
+/// Maximum number of bytes kept from the end of standard error, where the reason for a failure usually is.
 const STDERR_MAX: usize = 1_000;
-/// How long the rest of its output is waited for after its end: whatever it left running holds the pipe open.
+/// How long to wait for remaining output after the program exits. A background process may hold the pipe open.
 const REST: Duration = Duration::from_millis(500);
 
-/// A program with all that it started, which end together when their time is over.
+/// Kills the program's process group on drop, so that a timeout also stops its children.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
@@ -48,47 +48,49 @@ pub(crate) async fn run(command: &[String], message: &Message) -> Result<(), Sen
     let id = child.id().and_then(|id| i32::try_from(id).ok());
     let mut group = Group(id.and_then(Pid::from_raw));
     let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
-    let mut said = Vec::new();
-    let ended = {
-        let feed = async {
+    let mut stderr_tail = Vec::new();
+    let exit = {
+        let write_input = async {
             if let Some(mut stdin) = stdin {
-                // Whoever needs no details need not read them.
+                // The program is not required to read its input.
                 let _ = stdin.write_all(&input).await;
             }
         };
-        let talk = async { tokio::join!(feed, keep_end(stderr, &mut said)) };
-        tokio::pin!(talk);
+        let pipe_io = async { tokio::join!(write_input, keep_end(stderr, &mut stderr_tail)) };
+        tokio::pin!(pipe_io);
         tokio::select! {
-            ended = child.wait() => {
-                // What it left running on purpose may go on.
+            exit = child.wait() => {
+                // Processes that the program deliberately left running are not killed.
                 group.0 = None;
-                let _ = tokio::time::timeout(REST, talk).await;
-                ended
+                let _ = tokio::time::timeout(REST, pipe_io).await;
+                exit
             }
-            _ = &mut talk => child.wait().await,
+            _ = &mut pipe_io => child.wait().await,
         }
     };
     group.0 = None;
-    match ended {
+    match exit {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => {
-            let said = wording::line(&String::from_utf8_lossy(&said));
-            let said = if said.is_empty() {
+            let stderr_tail = wording::line(&String::from_utf8_lossy(&stderr_tail));
+            let stderr_tail = if stderr_tail.is_empty() {
                 "it wrote nothing to standard error".to_owned()
             } else {
-                said
+                stderr_tail
             };
-            Err(SendError::soon(format!("{program} failed ({status}): {said}")))
+            Err(SendError::soon(format!(
+                "{program} failed ({status}): {stderr_tail}"
+            )))
         }
         Err(error) => Err(SendError::soon(format!("cannot wait for {program}: {error}"))),
     }
 }
 
-async fn keep_end(output: Option<impl AsyncRead + Unpin>, end: &mut Vec<u8>) {
+async fn keep_end(output: Option<impl AsyncRead + Unpin>, tail: &mut Vec<u8>) {
     let Some(mut output) = output else { return };
     let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = output.read(&mut buffer).await {
-        end.extend_from_slice(&buffer[..length]);
-        end.drain(..end.len().saturating_sub(STDERR_MAX));
+        tail.extend_from_slice(&buffer[..length]);
+        tail.drain(..tail.len().saturating_sub(STDERR_MAX));
     }
 }

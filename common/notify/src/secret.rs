@@ -1,4 +1,4 @@
-//! Secrets: read from their files when they are needed, shown to nobody, and taken out of what others say.
+//! Channel secrets: read from their files on demand, hidden from `Debug`, and redacted from error messages.
 
 use crate::error::SendError;
 use holdfast_core::text;
@@ -8,12 +8,12 @@ use std::{fmt, path::Path};
 use tokio::io::AsyncReadExt as _;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-/// Longest file with a secret: many times any token or address.
+/// Maximum size of a secret file, many times that of any token or URL.
 const FILE_MAX: u64 = 16 << 10;
-/// Shortest part of an address that is hidden: shorter ones are words like `api`.
+/// Minimum length of a URL component that is redacted. Shorter ones are ordinary words such as `api`.
 const PART_MIN: usize = 6;
 
-/// A text that `Debug` does not show.
+/// A string that `Debug` does not show.
 #[derive(Clone, PartialEq, Eq, Deserialize, Zeroize, ZeroizeOnDrop)]
 #[serde(transparent)]
 pub(crate) struct Secret(String);
@@ -27,7 +27,7 @@ impl Secret {
         &self.0
     }
 
-    /// An address, a token or a key in a file: one word, whatever blanks an editor left around it.
+    /// Reads a URL, token or key from a file. It must be a single word; surrounding whitespace is removed.
     pub(crate) async fn word(path: &Path) -> Result<Self, SendError> {
         let text = read(path).await?;
         let word = text.trim_matches(text::is_blank);
@@ -35,13 +35,13 @@ impl Secret {
             return Err(SendError::never(format!("{} is empty", path.display())));
         }
         if word.contains(char::is_whitespace) {
-            let why = format!("{} contains more than one word", path.display());
-            return Err(SendError::never(why).hint("the file must contain only the secret"));
+            let reason = format!("{} contains more than one word", path.display());
+            return Err(SendError::never(reason).hint("the file must contain only the secret"));
         }
         Ok(Self::new(word))
     }
 
-    /// A password in a file: all but the line's end, since blanks may belong to it.
+    /// Reads a password from a file. Only trailing line breaks are removed, because spaces may be part of it.
     pub(crate) async fn password(path: &Path) -> Result<Self, SendError> {
         let text = read(path).await?;
         let password = text.trim_end_matches(['\r', '\n']);
@@ -74,11 +74,11 @@ async fn read(path: &Path) -> Result<Zeroizing<String>, SendError> {
     }
     match text::decode(&bytes) {
         Ok(text) => Ok(Zeroizing::new(text.into_owned())),
-        Err(why) => Err(SendError::never(format!("{name}: {why}"))),
+        Err(reason) => Err(SendError::never(format!("{name}: {reason}"))),
     }
 }
 
-/// The secrets of one attempt, which may stand in what the other side or a library says about it.
+/// Removes the secrets of one attempt from text that a server or a library produced.
 #[derive(Default)]
 pub(crate) struct Hidden(Vec<Secret>);
 
@@ -86,12 +86,12 @@ impl Hidden {
     pub(crate) fn add(&mut self, secret: &str) {
         if !secret.is_empty() {
             self.0.push(Secret::new(secret));
-            // The longest first: a part of it would leave the rest.
+            // Replace the longest first. Replacing a secret that is part of a longer one would expose the remainder.
             self.0.sort_by_key(|secret| std::cmp::Reverse(secret.0.len()));
         }
     }
 
-    /// An address, of which all but the host may be secret.
+    /// Adds the components of a URL. Everything except the host may be secret.
     pub(crate) fn add_url(&mut self, url: &Url) {
         let parts = url
             .path()
@@ -104,7 +104,7 @@ impl Hidden {
     }
 
     pub(crate) fn hide(&self, text: &str) -> String {
-        let hidden = |text: String, secret: &Secret| text.replace(&secret.0, "(secret)");
-        self.0.iter().fold(text.to_owned(), hidden)
+        let redact_one = |text: String, secret: &Secret| text.replace(&secret.0, "(secret)");
+        self.0.iter().fold(text.to_owned(), redact_one)
     }
 }

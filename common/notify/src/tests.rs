@@ -1,4 +1,4 @@
-//! The crate against receivers on this machine that speak HTTP and SMTP.
+//! Tests against local HTTP and SMTP receivers, and the sample messages that they share.
 
 mod chat;
 mod config;
@@ -13,7 +13,7 @@ mod wording;
 
 use crate::{ChannelConfig, Message, Problem};
 
-/// Would call people, be markup, pretend to be a line or a header, or change what stands around it.
+/// Text with mentions, markup, forged lines and headers, and terminal and bidirectional control characters.
 const HOSTILE: &str = "@everyone <!channel> <@U1> *b* _i_ ~s~ `c` ```\r\nBcc: x@example.org\r\n• fake\n\u{202e}[a](http://b) &amp; \u{1b}[31m \"q\" \\";
 
 fn channel(text: &str) -> ChannelConfig {
@@ -32,7 +32,7 @@ fn problem(subject: &str, text: &str) -> Problem {
     }
 }
 
-/// One new problem.
+/// A message with one new problem.
 fn message() -> Message {
     Message {
         cluster: "prod".into(),
@@ -59,11 +59,11 @@ fn hostile() -> Message {
     }
 }
 
-/// More than any service takes, in letters that need much room.
+/// A message that exceeds every service's limit, made of characters that are expensive to encode.
 fn endless() -> Message {
-    let many = |sort: &str| {
+    let many = |category: &str| {
         let one = |number: usize| Problem {
-            subject: format!("host{number}/{sort}"),
+            subject: format!("host{number}/{category}"),
             text: format!("{number} {}", "ö*_<&\"🙂@`( ".repeat(100)),
             remedy: "\\|".repeat(500),
             since: 1,

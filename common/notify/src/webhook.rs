@@ -1,4 +1,4 @@
-//! Messages to addresses of chat services and of programs: where they go, and by what they are known as ours.
+//! Sends messages to chat and generic webhooks: derives the target URL, and authenticates or signs the request.
 
 use crate::{
     chat,
@@ -19,7 +19,8 @@ use zeroize::Zeroizing;
 
 const JSON: &str = "application/json";
 
-/// What services mean by a status that says little, by their documentation (Telegram: core.telegram.org/bots/api#making-requests).
+/// Hints for ambiguous HTTP statuses, from each service's documentation (Telegram:
+/// core.telegram.org/bots/api#making-requests).
 const TELEGRAM: &[(u16, &str)] = &[
     (
         400,
@@ -46,8 +47,8 @@ const NTFY: &[(u16, &str)] = &[
 
 pub(crate) async fn send(config: &Webhook, message: &Message) -> Result<(), SendError> {
     let text = config.address().text().await?;
-    let wrong = |why| SendError::never(format!("url: {why}"));
-    let url = target(config.style, text.expose()).map_err(wrong)?;
+    let invalid_url = |reason| SendError::never(format!("url: {reason}"));
+    let url = target(config.style, text.expose()).map_err(invalid_url)?;
     let chat = config.chat.as_deref().unwrap_or_default();
     let request = match config.style {
         Style::Slack => post(url, &chat::slack(message)),
@@ -58,19 +59,19 @@ pub(crate) async fn send(config: &Webhook, message: &Message) -> Result<(), Send
             ..post(url, &chat::telegram(message, chat))
         },
         Style::Ntfy => {
-            let (root, topic) = topic(&url).map_err(wrong)?;
-            let mut hidden = Hidden::default();
-            // Who knows a topic reads it.
-            hidden.add(&topic);
+            let (root, topic) = topic(&url).map_err(invalid_url)?;
+            let mut redactor = Hidden::default();
+            // The topic is a secret, because anyone who knows it can read it.
+            redactor.add(&topic);
             let mut headers = Vec::new();
             if let Some(file) = &config.token_file {
                 let token = Secret::word(file).await?;
-                hidden.add(token.expose());
+                redactor.add(token.expose());
                 headers.push(("authorization", format!("Bearer {}", token.expose())));
             }
             Request {
                 headers,
-                hidden,
+                hidden: redactor,
                 hints: NTFY,
                 ..post(root, &chat::ntfy(message, &topic))
             }
@@ -94,8 +95,9 @@ fn post(url: Url, body: &serde_json::Value) -> Request {
     Request::new(url, Some((JSON, body.to_string().into_bytes())))
 }
 
-/// Headers by which receivers know sender, time and repetitions, as github.com/standard-webhooks/standard-webhooks has them. The key is the
-/// secret's text, or what follows `whsec_` in base64.
+/// Returns the headers that let a receiver verify the sender and the time and detect duplicates, as specified by
+/// github.com/standard-webhooks/standard-webhooks. The key is the secret's text, or the decoded base64 after a `whsec_`
+/// prefix.
 fn signature(secret: &Secret, id: &str, body: &[u8]) -> Result<Vec<(&'static str, String)>, SendError> {
     let key = match secret.expose().strip_prefix("whsec_") {
         Some(encoded) => Zeroizing::new(BASE64.decode(encoded).map_err(|_| {

@@ -1,21 +1,21 @@
-//! Messages in words: a subject line for a phone, a text that is cut to what a service takes.
+//! Renders a message as text: a subject line that suits a phone, and a body truncated to the service's limit.
 //!
-//! What users and other programs chose (names, paths, errors) is text in one line here, so that it can neither pretend to be a line of ours
-//! nor a mail header. What else it could mean to a service, `chat.rs` takes away.
+//! Untrusted text (names, paths, errors) is reduced to one line, so that it cannot forge a line of the message or a
+//! mail header. `chat.rs` escapes the markup of each service.
 
 use crate::message::{Message, Problem};
 use holdfast_core::count_of;
 use std::collections::HashMap;
 
-/// Longest subject line, in characters: more than a phone shows.
+/// Maximum length of a subject line in characters, which is more than a phone shows.
 const SUBJECT_MAX: usize = 150;
 
-/// How much a service takes, and what each character costs of it.
+/// A service's size limit (`max`), and how much each character counts towards it (`cost`).
 #[derive(Clone, Copy)]
 pub(crate) struct Room {
     pub(crate) max: usize,
     pub(crate) cost: fn(char) -> usize,
-    /// How many names stand before one problem that many things have.
+    /// Maximum number of subjects listed for one shared problem.
     pub(crate) names: usize,
 }
 
@@ -24,7 +24,7 @@ impl Room {
         text.chars().map(self.cost).sum()
     }
 
-    /// As much of a text as there is room for, with an ellipsis if that is not all.
+    /// Truncates text to the budget, ending it with an ellipsis if anything was removed.
     pub(crate) fn cut(&self, text: &str) -> String {
         if self.price(text) <= self.max {
             return text.to_owned();
@@ -41,35 +41,37 @@ impl Room {
     }
 }
 
-/// A message in words.
+/// A message rendered as text.
 pub(crate) struct Letter {
-    /// One line.
+    /// The subject line.
     pub(crate) subject: String,
-    /// Problems; empty where there is only a report.
+    /// The list of problems; empty if the message has only a report.
     pub(crate) body: String,
-    /// The report, in which columns may stand below one another; mostly empty.
+    /// The report, which may have aligned columns; usually empty.
     pub(crate) report: String,
 }
 
 impl Letter {
-    /// The room is for body and report together.
-    pub(crate) fn new(message: &Message, room: Room) -> Self {
+    /// Renders a message. The body and the report share the budget.
+    pub(crate) fn new(message: &Message, budget: Room) -> Self {
         let report = message.report.as_deref().map(lines).unwrap_or_default();
         let share = if report.is_empty() {
-            room.max
+            budget.max
         } else {
-            room.max / 3 * 2
+            budget.max / 3 * 2
         };
-        let body = body(message, Room { max: share, ..room });
-        let left = room.max.saturating_sub(room.price(&body) + room.price("\n\n"));
+        let body = body(message, Room { max: share, ..budget });
+        let left = budget
+            .max
+            .saturating_sub(budget.price(&body) + budget.price("\n\n"));
         Self {
             subject: subject(message),
-            report: Room { max: left, ..room }.cut(&report),
+            report: Room { max: left, ..budget }.cut(&report),
             body,
         }
     }
 
-    /// Body and report.
+    /// The body followed by the report.
     pub(crate) fn text(&self) -> String {
         match (self.body.as_str(), self.report.as_str()) {
             ("", text) | (text, "") => text.to_owned(),
@@ -78,19 +80,19 @@ impl Letter {
     }
 }
 
-/// Characters that nobody sees and that change what others look like, or in which order they stand.
+/// Whether a character is invisible and can change the appearance or the order of other characters.
 fn is_trick(char: char) -> bool {
     matches!(char, '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
-/// A foreign text in one line.
+/// Reduces untrusted text to one line, without control or invisible characters.
 pub(crate) fn line(text: &str) -> String {
     let plain = |char: char| if char.is_control() { ' ' } else { char };
     let text: String = text.chars().filter(|char| !is_trick(*char)).map(plain).collect();
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// A foreign text whose lines and columns stay.
+/// Removes control and invisible characters from untrusted text, but keeps its lines and columns.
 fn lines(text: &str) -> String {
     let clean = |line: &str| {
         let plain = |char: char| if char.is_control() { ' ' } else { char };
@@ -101,7 +103,7 @@ fn lines(text: &str) -> String {
     text.join("\n").trim_matches('\n').to_owned()
 }
 
-/// Problems that are the same for many things.
+/// Problems with the same text and remedy, merged across their subjects.
 struct Group<'m> {
     problem: &'m Problem,
     subjects: Vec<String>,
@@ -110,19 +112,19 @@ struct Group<'m> {
 
 fn groups(problems: &[Problem]) -> Vec<Group<'_>> {
     let mut groups: Vec<Group<'_>> = Vec::new();
-    let mut known = HashMap::new();
+    let mut index_by_text = HashMap::new();
     for problem in problems {
-        let place = *known
+        let index = *index_by_text
             .entry((&problem.text, &problem.remedy))
             .or_insert(groups.len());
-        if place == groups.len() {
+        if index == groups.len() {
             groups.push(Group {
                 problem,
                 subjects: Vec::new(),
                 since: u64::MAX,
             });
         }
-        let group = &mut groups[place];
+        let group = &mut groups[index];
         group.subjects.push(line(&problem.subject));
         if problem.since > 0 {
             group.since = group.since.min(problem.since);
@@ -132,9 +134,9 @@ fn groups(problems: &[Problem]) -> Vec<Group<'_>> {
 }
 
 impl Group<'_> {
-    /// What has the problem, and what it is.
-    fn headline(&self, names: usize) -> String {
-        let shown = &self.subjects[..names.min(self.subjects.len())];
+    /// The affected subjects, followed by the problem's text.
+    fn headline(&self, subjects_max: usize) -> String {
+        let shown = &self.subjects[..subjects_max.min(self.subjects.len())];
         let more = match self.subjects.len() - shown.len() {
             0 => String::new(),
             more => format!(" and {more} more"),
@@ -143,40 +145,40 @@ impl Group<'_> {
         format!("{}{more}: {}", shown.join(", "), text.trim_end_matches('.'))
     }
 
-    fn entry(&self, room: &Room, is_solved: bool) -> String {
-        // No text of one problem may take the place of all others.
-        let room = Room {
-            max: room.max / 4,
-            ..*room
+    fn entry(&self, budget: &Room, is_solved: bool) -> String {
+        // Limit each text, so that one problem cannot crowd out all others.
+        let budget = Room {
+            max: budget.max / 4,
+            ..*budget
         };
-        let mut entry = format!("• {}", room.cut(&self.headline(room.names)));
+        let mut entry = format!("• {}", budget.cut(&self.headline(budget.names)));
         if let Some(since) = date(self.since) {
             let began = if is_solved { "started" } else { "since" };
             entry.push_str(&format!(" ({began} {since})"));
         }
         let remedy = line(&self.problem.remedy);
         if !is_solved && !remedy.is_empty() {
-            entry.push_str(&format!("\n  Next step: {}", room.cut(&remedy)));
+            entry.push_str(&format!("\n  Next step: {}", budget.cut(&remedy)));
         }
         entry.push('\n');
         entry
     }
 }
 
-/// A date as this machine's people write it, with its zone.
+/// Formats a time in the local time zone, with the zone's abbreviation.
 fn date(millis: u64) -> Option<String> {
     let date = jiff::Timestamp::from_millisecond(i64::try_from(millis).ok()?).ok()?;
     let date = date.to_zoned(jiff::tz::TimeZone::system());
     Some(date.strftime("%Y-%m-%d %H:%M %Z").to_string())
 }
 
-/// The line by which people decide whether to read on.
+/// Renders the subject line: the cluster, the highest severity and a summary.
 pub(crate) fn subject(message: &Message) -> String {
     let cluster = match line(&message.cluster) {
         name if name.is_empty() => "holdfast".to_owned(),
         name => name,
     };
-    let room = Room {
+    let budget = Room {
         max: SUBJECT_MAX,
         cost: |_| 1,
         names: 1,
@@ -184,7 +186,7 @@ pub(crate) fn subject(message: &Message) -> String {
     let severity = message
         .severity()
         .map(|severity| format!("{}: ", severity.as_str()));
-    room.cut(&format!(
+    budget.cut(&format!(
         "[{cluster}] {}{}",
         severity.unwrap_or_default(),
         gist(message)
@@ -193,7 +195,7 @@ pub(crate) fn subject(message: &Message) -> String {
 
 fn gist(message: &Message) -> String {
     let (new, solved) = (groups(&message.new), groups(&message.solved));
-    let goes_on = match message.open {
+    let remaining = match message.open {
         0 => None,
         1 => Some("1 problem remains".to_owned()),
         open => Some(format!("{open} problems remain")),
@@ -201,9 +203,9 @@ fn gist(message: &Message) -> String {
     match (new.as_slice(), solved.as_slice()) {
         _ if message.is_test => "test message".into(),
         ([], []) if message.report.is_some() => {
-            format!("report: {}", goes_on.unwrap_or_else(|| "no problems".into()))
+            format!("report: {}", remaining.unwrap_or_else(|| "no problems".into()))
         }
-        ([], []) => goes_on.unwrap_or_else(|| "no problems".into()),
+        ([], []) => remaining.unwrap_or_else(|| "no problems".into()),
         ([one], []) => one.headline(1),
         ([], [one]) => format!("resolved: {}", one.headline(1)),
         (_, []) => count_of(message.new.len(), "problem"),
@@ -216,10 +218,10 @@ fn gist(message: &Message) -> String {
     }
 }
 
-/// All problems, as many as there is room for.
-fn body(message: &Message, room: Room) -> String {
+/// Lists as many problems as fit in the budget.
+fn body(message: &Message, budget: Room) -> String {
     let (new, solved) = (&message.new, &message.solved);
-    let end = match message.open {
+    let footer = match message.open {
         _ if message.is_test => {
             "This is a test. Holdfast notifications for this cluster will arrive here.".into()
         }
@@ -235,44 +237,48 @@ fn body(message: &Message, room: Room) -> String {
             format!("{} {verb}.", count_of(open, other))
         }
     };
-    let left = room.max.saturating_sub(room.price(&end));
-    // What is over leaves most of the room to what is not.
-    let over = if solved.is_empty() { 0 } else { left / 4 };
+    let left = budget.max.saturating_sub(budget.price(&footer));
+    // Reserve a quarter of the space for resolved problems, and leave the rest to new ones.
+    let resolved_share = if solved.is_empty() { 0 } else { left / 4 };
     let mut text = section(
         new,
         Room {
-            max: left - over,
-            ..room
+            max: left - resolved_share,
+            ..budget
         },
         false,
     );
-    let left = left.saturating_sub(room.price(&text));
-    text.push_str(&section(solved, Room { max: left, ..room }, true));
-    text.push_str(&end);
+    let left = left.saturating_sub(budget.price(&text));
+    text.push_str(&section(solved, Room { max: left, ..budget }, true));
+    text.push_str(&footer);
     text.trim().to_owned()
 }
 
-fn section(problems: &[Problem], room: Room, is_solved: bool) -> String {
+fn section(problems: &[Problem], budget: Room, is_solved: bool) -> String {
     if problems.is_empty() {
         return String::new();
     }
     let mut text = if is_solved { "\nResolved:\n" } else { "" }.to_owned();
-    let more = |left: usize| format!("• and {left} more\n");
-    let mut left = problems.len();
-    let mut room_left = room.max.saturating_sub(room.price(&text));
+    let more = |unlisted: usize| format!("• and {unlisted} more\n");
+    let mut unlisted = problems.len();
+    let mut budget_left = budget.max.saturating_sub(budget.price(&text));
     for group in groups(problems) {
-        let entry = group.entry(&room, is_solved);
-        let after = left - group.subjects.len();
-        let last_line = if after == 0 { 0 } else { room.price(&more(after)) };
-        match room_left.checked_sub(room.price(&entry)) {
-            Some(rest) if rest >= last_line => room_left = rest,
+        let entry = group.entry(&budget, is_solved);
+        let unlisted_after = unlisted - group.subjects.len();
+        let last_line = if unlisted_after == 0 {
+            0
+        } else {
+            budget.price(&more(unlisted_after))
+        };
+        match budget_left.checked_sub(budget.price(&entry)) {
+            Some(rest) if rest >= last_line => budget_left = rest,
             _ => break,
         }
         text.push_str(&entry);
-        left = after;
+        unlisted = unlisted_after;
     }
-    if left > 0 {
-        text.push_str(&more(left));
+    if unlisted > 0 {
+        text.push_str(&more(unlisted));
     }
     text
 }

@@ -3,7 +3,7 @@
 use crate::config::Style;
 use reqwest::Url;
 
-/// Reads and checks an address. What is wrong is told without quoting it.
+/// Parses and validates a URL. Errors do not quote it.
 pub(crate) fn address(text: &str) -> Result<Url, String> {
     let url = Url::parse(text).map_err(|error| format!("not a valid URL ({error}); use https://…"))?;
     match url.scheme() {
@@ -12,7 +12,7 @@ pub(crate) fn address(text: &str) -> Result<Url, String> {
     }
 }
 
-/// The address to which a style's messages go.
+/// Returns the URL to which messages of this style are posted.
 pub(crate) fn target(style: Style, text: &str) -> Result<Url, String> {
     let mut url = address(text)?;
     match style {
@@ -26,15 +26,15 @@ pub(crate) fn target(style: Style, text: &str) -> Result<Url, String> {
             url.set_path(&format!("{bot}/sendMessage"));
         }
         Style::Discord => {
-            // Otherwise it answers before it knows whether the message will be there.
-            let others: Vec<_> = url
+            // Without `wait=true`, Discord responds before it knows whether the message was saved.
+            let other_params: Vec<_> = url
                 .query_pairs()
                 .into_owned()
                 .filter(|(name, _)| name != "wait")
                 .collect();
             url.query_pairs_mut()
                 .clear()
-                .extend_pairs(others)
+                .extend_pairs(other_params)
                 .append_pair("wait", "true");
         }
         Style::Teams
@@ -54,7 +54,7 @@ pub(crate) fn target(style: Style, text: &str) -> Result<Url, String> {
     Ok(url)
 }
 
-/// ntfy's root address, and the topic, which is the last part of what people copy.
+/// Splits an ntfy URL into the server's root and the topic, which is the last path component.
 pub(crate) fn topic(url: &Url) -> Result<(Url, String), String> {
     let path = url.path().trim_end_matches('/');
     let (root, topic) = path.rsplit_once('/').unwrap_or_default();

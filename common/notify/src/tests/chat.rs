@@ -1,4 +1,4 @@
-//! The form of each chat service, its limits, and foreign texts that stay texts in it.
+//! Tests each chat service's payload format, size limits and escaping of untrusted text.
 
 use super::{endless, hostile, message};
 use crate::{Message, chat};
@@ -79,7 +79,7 @@ fn discord() {
 
 #[test]
 fn telegram() {
-    let cut = |body: &Value, entity: usize| {
+    let entity_text = |body: &Value, entity: usize| {
         let at = |name| usize::try_from(body["entities"][entity][name].as_u64().unwrap()).unwrap();
         let text: Vec<u16> = body["text"].as_str().unwrap().encode_utf16().collect();
         String::from_utf16(&text[at("offset")..at("offset") + at("length")]).unwrap()
@@ -90,9 +90,12 @@ fn telegram() {
     assert_eq!(body["chat_id"], "-100");
     assert_eq!(body["parse_mode"], Value::Null);
     assert_eq!(body["link_preview_options"]["is_disabled"], true);
-    assert_eq!(cut(&body, 0), "[🙂] web1/uploads: backup failed: disk full");
     assert_eq!(
-        (&body["entities"][1]["type"], cut(&body, 1)),
+        entity_text(&body, 0),
+        "[🙂] web1/uploads: backup failed: disk full"
+    );
+    assert_eq!(
+        (&body["entities"][1]["type"], entity_text(&body, 1)),
         (&json!("pre"), "a  b".to_owned())
     );
 
@@ -104,7 +107,7 @@ fn telegram() {
         "{}",
         units(&body["text"])
     );
-    assert!(cut(&body, 1).ends_with('…'));
+    assert!(entity_text(&body, 1).ends_with('…'));
 }
 
 #[test]
@@ -125,7 +128,7 @@ fn teams() {
     );
     assert_eq!(blocks[3]["inlines"][0]["text"], "a\u{a0} b");
 
-    // Only in a TextBlock markup is read.
+    // Teams interprets markup only in a `TextBlock`.
     let body = chat::teams(&hostile());
     let blocks = body["attachments"][0]["content"]["body"].as_array().unwrap();
     assert!(blocks.iter().all(|block| block["type"] == "RichTextBlock"));

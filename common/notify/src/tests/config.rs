@@ -1,4 +1,4 @@
-//! Settings: samples of the documentation are good, mistakes are told with what to write, secrets are not shown.
+//! Tests channel configuration: documented samples are valid, errors suggest a correction, and secrets are hidden.
 
 use crate::ChannelConfig;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ fn documented_samples_are_good() {
     let text = std::fs::read_to_string(path).unwrap();
     let (_, samples) = text.split_once("# [notify.").unwrap();
     let samples = format!("# [notify.{samples}");
-    // Settings begin with a name and `=`, or a section's bracket; other comments explain.
+    // Settings start with a key or a section's bracket. The other comment lines are explanations.
     let is_setting = |line: &&str| {
         let word = line.split([' ', '.']).next().unwrap_or_default();
         line.starts_with('[') || ["email", "webhook", "ping", "program"].contains(&word)
@@ -33,7 +33,7 @@ fn documented_samples_are_good() {
 fn mistakes_are_told_with_what_to_write() {
     let email = |rest: &str| format!("email = {{ from = 'a@example.com', to = ['b@example.com'], {rest} }}");
     let webhook = |rest: &str| format!("webhook = {{ {rest} }}");
-    for (text, told) in [
+    for (text, expected) in [
         (String::new(), "one of email"),
         (
             "program = ['/bin/true']\nping = { url = 'https://a' }".into(),
@@ -96,8 +96,11 @@ fn mistakes_are_told_with_what_to_write() {
         ),
     ] {
         let config: ChannelConfig = toml::from_str(&text).unwrap_or_else(|error| panic!("{text}: {error}"));
-        let why = config.check().unwrap_err();
-        assert!(why.contains(told) && !why.contains("secret-id"), "{text}: {why}");
+        let message = config.check().unwrap_err();
+        assert!(
+            message.contains(expected) && !message.contains("secret-id"),
+            "{text}: {message}"
+        );
     }
     for unknown in [
         "mail = {}",

@@ -1,4 +1,4 @@
-//! What a process' environment decides: which certificates it trusts, by TLS to web and mail servers here, and its proxies.
+//! Tests the settings that come from the process environment: trusted CAs for HTTPS and SMTP, and proxies.
 
 use super::{channel, message, receiver};
 use crate::{Retry, send};
@@ -13,7 +13,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// Where a test that runs once more finds what it made before.
+/// The variable that passes a test's directory to its re-run in a child process.
 const DIR: &str = "HOLDFAST_NOTIFY_TEST_TLS";
 
 fn make_certificates(dir: &Path) {
@@ -39,12 +39,12 @@ fn acceptor(dir: &Path) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(config.with_single_cert(vec![certificate], key).unwrap()))
 }
 
-/// A mail server, encrypted from the start or after STARTTLS, or a web server.
+/// Starts a TLS server of the given kind: `https`, or SMTP with `implicit` TLS or `starttls`.
 async fn serve(dir: &Path, kind: &'static str) -> (u16, mpsc::Receiver<receiver::Got>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let acceptor = acceptor(dir);
-    let (sender, got) = mpsc::channel(16);
+    let (sender, received) = mpsc::channel(16);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let mut stream = BufReader::new(stream);
@@ -53,7 +53,7 @@ async fn serve(dir: &Path, kind: &'static str) -> (u16, mpsc::Receiver<receiver:
                 let answers = [("EHLO", "250 STARTTLS"), ("STARTTLS", "220 go")];
                 receiver::serve_smtp(&mut stream, &answers).await;
             }
-            // Who does not trust the certificate leaves here.
+            // A client that does not trust the certificate disconnects here.
             let Ok(mut stream) = acceptor.accept(stream).await else {
                 continue;
             };
@@ -64,11 +64,11 @@ async fn serve(dir: &Path, kind: &'static str) -> (u16, mpsc::Receiver<receiver:
             if kind == "implicit" {
                 stream.write_all(b"220 test\r\n").await.unwrap();
             }
-            let got = receiver::serve_smtp(&mut BufReader::new(stream), &[]).await;
-            sender.send(got).await.unwrap();
+            let received = receiver::serve_smtp(&mut BufReader::new(stream), &[]).await;
+            sender.send(received).await.unwrap();
         }
     });
-    (port, got)
+    (port, received)
 }
 
 fn config(kind: &str, port: u16) -> crate::ChannelConfig {
@@ -80,16 +80,17 @@ fn config(kind: &str, port: u16) -> crate::ChannelConfig {
     })
 }
 
-/// Runs one of these tests once more, in a process with that variable: a test cannot change its own environment.
+/// Re-runs a test in a child process with an extra environment variable, because a test cannot change its own
+/// environment.
 async fn run_again(test: &str, dir: &Path, variable: (&str, String)) {
-    let again = Command::new(std::env::current_exe().unwrap())
+    let child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", &format!("tests::environment::{test}"), "--nocapture"])
         .env(DIR, dir)
         .env(variable.0, variable.1)
         .output();
-    let again = again.await.unwrap();
-    let said = String::from_utf8_lossy(&again.stdout) + String::from_utf8_lossy(&again.stderr);
-    assert!(again.status.success() && said.contains("1 passed"), "{said}");
+    let child = child.await.unwrap();
+    let output = String::from_utf8_lossy(&child.stdout) + String::from_utf8_lossy(&child.stderr);
+    assert!(child.status.success() && output.contains("1 passed"), "{output}");
 }
 
 #[tokio::test]
@@ -97,20 +98,20 @@ async fn certificates_decide() {
     const KINDS: [&str; 3] = ["https", "implicit", "starttls"];
     if let Some(dir) = std::env::var_os(DIR) {
         for kind in KINDS {
-            let (port, mut got) = serve(Path::new(&dir), kind).await;
+            let (port, mut received) = serve(Path::new(&dir), kind).await;
             send(&config(kind, port), &message()).await.unwrap();
-            assert!(got.recv().await.unwrap().body.contains("web1/uploads"));
+            assert!(received.recv().await.unwrap().body.contains("web1/uploads"));
         }
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     make_certificates(dir.path());
     for kind in KINDS {
-        let (port, mut got) = serve(dir.path(), kind).await;
+        let (port, mut received) = serve(dir.path(), kind).await;
         let error = send(&config(kind, port), &message()).await.unwrap_err();
         assert!(error.to_string().contains("private CA"), "{kind}: {error}");
         assert_ne!(error.retry(), Retry::Never, "certificates are renewed");
-        assert!(got.try_recv().is_err());
+        assert!(received.try_recv().is_err());
     }
     let ca = dir.path().join("ca.pem").display().to_string();
     run_again("certificates_decide", dir.path(), ("SSL_CERT_FILE", ca)).await;

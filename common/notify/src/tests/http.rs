@@ -1,4 +1,4 @@
-//! Answers of services and networks that are not as they should be, and what callers learn of them.
+//! Tests how HTTP errors, redirects and network failures are reported to the caller.
 
 use super::{channel, message, receiver};
 use crate::{Retry, SendError, send, send_within};
@@ -19,7 +19,7 @@ async fn error(url: &str) -> SendError {
 #[tokio::test]
 async fn callers_learn_whether_to_try_again() {
     let minute = Retry::After(Duration::from_secs(60));
-    for (status, text, retry, told) in [
+    for (status, text, retry, expected) in [
         (
             "500 Internal Server Error",
             "<html>hidden-token</html>",
@@ -57,7 +57,7 @@ async fn callers_learn_whether_to_try_again() {
         let error = error(&receiver.url(PATH)).await;
         assert_eq!(error.retry(), retry, "{status}");
         assert!(
-            error.to_string().contains(told) && !error.to_string().contains("html"),
+            error.to_string().contains(expected) && !error.to_string().contains("html"),
             "{error}"
         );
     }

@@ -1,4 +1,4 @@
-//! E-mail through a server on this machine.
+//! Tests email delivery through a local SMTP server.
 
 use super::{channel, hostile, message, receiver, receiver::Receiver};
 use crate::{ChannelConfig, Message, Retry, send};
@@ -16,7 +16,7 @@ async fn a_mail_arrives_whole() {
     let mut receiver = receiver::smtp(&[]).await;
     let config = config(&receiver, "");
     send(&config, &message()).await.unwrap();
-    let got = receiver.next().await;
+    let received = receiver.next().await;
     for command in [
         "EHLO example.com\r\n",
         "MAIL FROM:<backup@example.com>",
@@ -24,9 +24,9 @@ async fn a_mail_arrives_whole() {
         "RCPT TO:<bob@example.org>",
         "QUIT",
     ] {
-        assert!(got.head.contains(command), "{}", got.head);
+        assert!(received.head.contains(command), "{}", received.head);
     }
-    let (head, text) = got.body.split_once("\r\n\r\n").unwrap();
+    let (head, text) = received.body.split_once("\r\n\r\n").unwrap();
     for header in [
         "Subject: [prod] web1/uploads: backup failed: disk full\r\n",
         "To: Ann <ann@example.com>, bob@example.org\r\n",
@@ -37,7 +37,7 @@ async fn a_mail_arrives_whole() {
         assert!(head.contains(header), "{head}");
     }
     assert!(text.contains("web1/uploads: backup failed"), "{text}");
-    // Sent once more, it is known as the same.
+    // The message ID identifies the content, so a different message gets a different ID.
     let id = |mail: &str| {
         mail.lines()
             .find(|line| line.starts_with("Message-ID: <"))
@@ -56,16 +56,16 @@ async fn no_text_becomes_a_header_or_a_command() {
     message.cluster = "a\r\nBcc: x@example.org\r\n\r\n.\r\nQUIT\r\n".into();
     message.report = Some("x\r\n.\r\nMAIL FROM:<x@example.org>\r\n".into());
     send(&config(&receiver, ""), &message).await.unwrap();
-    let got = receiver.next().await;
-    let (head, _) = got.body.split_once("\r\n\r\n").unwrap();
+    let received = receiver.next().await;
+    let (head, _) = received.body.split_once("\r\n\r\n").unwrap();
     assert!(!head.lines().any(|line| line.starts_with("Bcc")), "{head}");
-    assert_eq!(got.head.matches("MAIL FROM").count(), 1, "{}", got.head);
+    assert_eq!(received.head.matches("MAIL FROM").count(), 1, "{}", received.head);
 }
 
 #[tokio::test]
 async fn one_refused_recipient_does_not_keep_it_from_the_others() {
-    let gone = &[("RCPT TO:<ann", "550 5.1.1 no such user")];
-    let mut receiver = receiver::smtp(gone).await;
+    let reject_one = &[("RCPT TO:<ann", "550 5.1.1 no such user")];
+    let mut receiver = receiver::smtp(reject_one).await;
     let error = send(&config(&receiver, ""), &message()).await.unwrap_err();
     assert_eq!(error.retry(), Retry::Never);
     let text = error.to_string();
@@ -75,8 +75,8 @@ async fn one_refused_recipient_does_not_keep_it_from_the_others() {
     );
     assert!(receiver.next().await.body.contains("web1/uploads"));
 
-    let all = &[("RCPT", "451 4.7.1 greylisted")];
-    let mut receiver = receiver::smtp(all).await;
+    let defer_all = &[("RCPT", "451 4.7.1 greylisted")];
+    let mut receiver = receiver::smtp(defer_all).await;
     let error = send(&config(&receiver, ""), &message()).await.unwrap_err();
     assert!(
         error.retry() == Retry::Soon && error.to_string().contains("and 1 more"),
@@ -105,7 +105,7 @@ async fn refusals_say_what_helps_and_no_password() {
     );
     assert_eq!(error.retry(), Retry::Never);
 
-    for (answers, retry, told) in [
+    for (answers, retry, expected) in [
         (
             &[("EHLO", "250 test")],
             Retry::Never,
@@ -124,7 +124,7 @@ async fn refusals_say_what_helps_and_no_password() {
         let receiver = receiver::smtp(answers).await;
         let error = send(&config(&receiver, &login), &message()).await.unwrap_err();
         assert!(
-            error.retry() == retry && error.to_string().contains(told),
+            error.retry() == retry && error.to_string().contains(expected),
             "{answers:?}: {error}"
         );
     }

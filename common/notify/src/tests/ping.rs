@@ -1,4 +1,4 @@
-//! Addresses that expect a call each day.
+//! Tests ping channels against stand-ins for healthchecks.io and Uptime Kuma.
 
 use super::{channel, message, receiver};
 use crate::{ChannelConfig, Message, Retry, ping, send};
@@ -16,15 +16,19 @@ async fn healthchecks_hears_good_and_bad() {
     ping(&config, Ok(())).await.unwrap();
     assert!(receiver.next().await.head.starts_with("GET /5bf66975?rid=1 "));
     ping(&config, Err("wörse\nthan")).await.unwrap();
-    let got = receiver.next().await;
-    assert!(got.head.starts_with("POST /5bf66975/fail?rid=1 "), "{}", got.head);
-    assert_eq!(got.body, "wörse\nthan");
-    // The same by messages.
-    send(&config, &message()).await.unwrap();
-    let got = receiver.next().await;
+    let received = receiver.next().await;
     assert!(
-        got.head.contains("/fail") && got.body.contains("Next step: free some space"),
-        "{got:?}"
+        received.head.starts_with("POST /5bf66975/fail?rid=1 "),
+        "{}",
+        received.head
+    );
+    assert_eq!(received.body, "wörse\nthan");
+    // `send` produces the same requests from a message.
+    send(&config, &message()).await.unwrap();
+    let received = receiver.next().await;
+    assert!(
+        received.head.contains("/fail") && received.body.contains("Next step: free some space"),
+        "{received:?}"
     );
     send(&config, &Message::default()).await.unwrap();
     assert!(receiver.next().await.head.starts_with("GET /5bf66975?"));
@@ -45,14 +49,15 @@ async fn uptime_kuma_hears_good_and_bad() {
     ping(&config, Err(&format!("a&b=c {}", "ö".repeat(5000))))
         .await
         .unwrap();
-    let got = receiver.next().await;
+    let received = receiver.next().await;
     assert!(
-        got.head
+        received
+            .head
             .starts_with("GET /api/push/abc?status=down&msg=a%26b%3Dc+%C3%B6"),
         "{}",
-        got.head
+        received.head
     );
-    assert!(got.head.len() < 8000);
+    assert!(received.head.len() < 8000);
 }
 
 #[tokio::test]

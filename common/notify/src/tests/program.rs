@@ -1,4 +1,4 @@
-//! Programs that get messages.
+//! Tests delivery to an external program.
 
 use super::{channel, hostile, message};
 use crate::{ChannelConfig, Retry, send};
@@ -51,6 +51,6 @@ async fn who_reads_nothing_or_leaves_something_running_is_done_when_it_ends() {
     let mut long = message();
     long.report = Some("x".repeat(1 << 20));
     send(&shell("exit 0"), &long).await.unwrap();
-    // It holds standard input and standard error open.
+    // The background process holds standard input and standard error open.
     send(&shell("sleep 5 <&0 & exit 0"), &long).await.unwrap();
 }

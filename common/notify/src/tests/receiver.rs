@@ -1,4 +1,4 @@
-//! Receivers for HTTP and SMTP on this machine, which keep what they got.
+//! Local HTTP and SMTP servers that record what they receive.
 
 use std::net::SocketAddr;
 use tokio::{
@@ -10,16 +10,16 @@ use tokio::{
     sync::mpsc,
 };
 
-/// Where it listens, and what it got, one after the other.
+/// A running test server: its address, and the requests that it has received, in order.
 pub struct Receiver {
     pub address: SocketAddr,
     pub got: mpsc::Receiver<Got>,
 }
 
-/// A request, or a mail with its commands.
+/// An HTTP request, or a mail with its SMTP commands.
 #[derive(Debug)]
 pub struct Got {
-    /// Request line and headers, or commands.
+    /// The request line and headers, or the SMTP commands.
     pub head: String,
     pub body: String,
 }
@@ -46,18 +46,21 @@ impl Receiver {
     }
 }
 
-/// Answers each request with the same status line and headers, and then text.
+/// Starts an HTTP server that answers every request with `status` (which may include headers) and the body `text`.
 pub async fn http(status: &str, text: &str) -> Receiver {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (sender, got) = mpsc::channel(16);
+    let (sender, received) = mpsc::channel(16);
     let answer = answer(status, text);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             answer_http(stream, &answer, &sender).await;
         }
     });
-    Receiver { address, got }
+    Receiver {
+        address,
+        got: received,
+    }
 }
 
 pub fn answer(status: &str, text: &str) -> String {
@@ -67,7 +70,11 @@ pub fn answer(status: &str, text: &str) -> String {
     )
 }
 
-pub async fn answer_http(stream: impl AsyncRead + AsyncWrite + Unpin, answer: &str, got: &mpsc::Sender<Got>) {
+pub async fn answer_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    answer: &str,
+    received: &mpsc::Sender<Got>,
+) {
     let mut stream = BufReader::new(stream);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -82,28 +89,31 @@ pub async fn answer_http(stream: impl AsyncRead + AsyncWrite + Unpin, answer: &s
     let mut body = vec![0; length.unwrap_or(0)];
     stream.read_exact(&mut body).await.unwrap();
     let body = String::from_utf8(body).unwrap();
-    got.send(Got { head, body }).await.unwrap();
+    received.send(Got { head, body }).await.unwrap();
     stream.write_all(answer.as_bytes()).await.unwrap();
     let _ = stream.shutdown().await;
 }
 
-/// A mail server that gives its own answer to commands which begin with certain words.
+/// Starts an SMTP server. `answers` overrides the reply to commands that start with a given prefix.
 pub async fn smtp(answers: &'static [(&'static str, &'static str)]) -> Receiver {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (sender, got) = mpsc::channel(16);
+    let (sender, received) = mpsc::channel(16);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let mut stream = BufReader::new(stream);
             stream.write_all(b"220 test\r\n").await.unwrap();
-            let got = serve_smtp(&mut stream, answers).await;
-            sender.send(got).await.unwrap();
+            let received = serve_smtp(&mut stream, answers).await;
+            sender.send(received).await.unwrap();
         }
     });
-    Receiver { address, got }
+    Receiver {
+        address,
+        got: received,
+    }
 }
 
-/// Serves one connection after the greeting, until it ends or goes on encrypted.
+/// Serves one SMTP connection after the greeting, until it closes or the client sends `STARTTLS`.
 pub async fn serve_smtp(
     stream: &mut (impl AsyncBufRead + AsyncWrite + Unpin),
     answers: &[(&str, &str)],
@@ -115,8 +125,8 @@ pub async fn serve_smtp(
             return Got { head, body };
         }
         head.push_str(&command);
-        let own = answers.iter().find(|(begin, _)| command.starts_with(begin));
-        let answer = match own {
+        let custom = answers.iter().find(|(prefix, _)| command.starts_with(prefix));
+        let answer = match custom {
             Some((_, answer)) => answer,
             None if command.starts_with("EHLO") => "250-test\r\n250 AUTH PLAIN LOGIN",
             None if command.starts_with("DATA") => "354 go on",
@@ -134,7 +144,7 @@ pub async fn serve_smtp(
             }
             let stored = answers
                 .iter()
-                .find(|(begin, _)| *begin == ".")
+                .find(|(prefix, _)| *prefix == ".")
                 .map_or("250 stored", |(_, answer)| answer);
             stream
                 .write_all(format!("{stored}\r\n").as_bytes())

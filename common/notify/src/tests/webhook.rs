@@ -1,4 +1,4 @@
-//! Where messages go, with which headers, and how secrets are read from files.
+//! Tests webhook URLs, headers and signatures, and the reading of secrets from files.
 
 use super::{channel, message, receiver};
 use crate::{Message, send, webhook::sign};
@@ -40,14 +40,14 @@ async fn each_style_has_its_address() {
         )
         .await
         .unwrap();
-        let got = receiver.next().await;
+        let received = receiver.next().await;
         assert!(
-            got.head.starts_with(&format!("POST {sent} HTTP/1.1\r\n")),
+            received.head.starts_with(&format!("POST {sent} HTTP/1.1\r\n")),
             "{}",
-            got.head
+            received.head
         );
-        assert_eq!(got.header("content-type"), "application/json");
-        assert!(got.json().is_object());
+        assert_eq!(received.header("content-type"), "application/json");
+        assert!(received.json().is_object());
     }
 }
 
@@ -64,10 +64,10 @@ async fn secrets_come_from_files_however_they_were_saved() {
     send(&config, &message()).await.unwrap();
     assert_eq!(receiver.next().await.header("authorization"), "Bearer tk_1");
 
-    for (text, told) in [("", "is empty"), ("my token", "more than one word")] {
+    for (text, expected) in [("", "is empty"), ("my token", "more than one word")] {
         fs::write(&token, text).unwrap();
         let error = send(&config, &message()).await.unwrap_err().to_string();
-        assert!(error.contains(told) && !error.contains("my"), "{error}");
+        assert!(error.contains(expected) && !error.contains("my"), "{error}");
     }
     fs::remove_file(&token).unwrap();
     let error = send(&config, &message()).await.unwrap_err().to_string();
@@ -86,7 +86,7 @@ async fn programs_get_all_fields_and_know_the_sender() {
     let config = channel(&format!(
         "webhook = {{ style = 'generic', url = '{url}', secret_file = {file:?} }}"
     ));
-    // An example of the specification's own libraries.
+    // A test vector from the Standard Webhooks reference libraries.
     let encoded = "MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
     let key = BASE64.decode(encoded).unwrap();
     assert_eq!(
@@ -105,11 +105,14 @@ async fn programs_get_all_fields_and_know_the_sender() {
     ] {
         fs::write(&file, secret).unwrap();
         send(&config, &message()).await.unwrap();
-        let got = receiver.next().await;
-        let (id, time) = (got.header("webhook-id"), got.header("webhook-timestamp"));
-        let signature = format!("v1,{}", sign(&key, id, time, got.body.as_bytes()));
-        assert_eq!(got.header("webhook-signature"), signature);
-        let json = got.json();
+        let received = receiver.next().await;
+        let (id, time) = (
+            received.header("webhook-id"),
+            received.header("webhook-timestamp"),
+        );
+        let signature = format!("v1,{}", sign(&key, id, time, received.body.as_bytes()));
+        assert_eq!(received.header("webhook-signature"), signature);
+        let json = received.json();
         assert_eq!(json["subject"], "[prod] web1/uploads: backup failed: disk full");
         assert_eq!(json["new"][0]["remedy"], "free some space");
         assert_eq!(
@@ -122,6 +125,6 @@ async fn programs_get_all_fields_and_know_the_sender() {
         is_test: true,
         ..Message::default()
     };
-    assert_ne!(test.id(), test.id(), "each test is news");
+    assert_ne!(test.id(), test.id(), "each test message has a new ID");
     assert_ne!(ids[0], format!("msg_{}", Message::default().id()));
 }

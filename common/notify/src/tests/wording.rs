@@ -1,4 +1,4 @@
-//! Subject lines and texts as people read them.
+//! Tests the rendering of subject lines and message bodies.
 
 use super::{HOSTILE, endless, hostile, message, problem};
 use crate::{
@@ -70,8 +70,8 @@ fn texts_group_what_is_the_same_and_say_what_helps() {
     message.solved.push(problem("db1/main", "WAL is late"));
     message.open = 2;
     message.report = Some("\nSource   Last\nweb1     today\n\n".into());
-    let letter = Letter::new(&message, ROOM);
-    let lines: Vec<&str> = letter.body.lines().collect();
+    let rendered = Letter::new(&message, ROOM);
+    let lines: Vec<&str> = rendered.body.lines().collect();
     assert!(
         lines[0].starts_with("• web1/uploads: backup failed: disk full (since 2026-09-"),
         "{lines:?}"
@@ -84,46 +84,46 @@ fn texts_group_what_is_the_same_and_say_what_helps() {
         "{lines:?}"
     );
     assert_eq!(lines[7..], ["2 other problems remain."]);
-    assert_eq!(letter.report, "Source   Last\nweb1     today");
+    assert_eq!(rendered.report, "Source   Last\nweb1     today");
 }
 
 #[test]
 fn foreign_texts_are_no_lines_of_ours() {
-    let letter = Letter::new(&hostile(), ROOM);
-    let begins = |line: &str| {
+    let rendered = Letter::new(&hostile(), ROOM);
+    let has_known_prefix = |line: &str| {
         line.is_empty()
             || ["• @everyone", "  Next step: ", "Resolved:", "1 other"]
                 .iter()
-                .any(|begin| line.starts_with(begin))
+                .any(|prefix| line.starts_with(prefix))
     };
-    assert!(letter.body.lines().all(begins), "{}", letter.body);
+    assert!(rendered.body.lines().all(has_known_prefix), "{}", rendered.body);
     assert!(
-        !letter.subject.contains(['\n', '\r', '\u{1b}', '\u{202e}']),
+        !rendered.subject.contains(['\n', '\r', '\u{1b}', '\u{202e}']),
         "{}",
-        letter.subject
+        rendered.subject
     );
-    assert!(letter.subject.starts_with("[prod] 1 problem, 1 resolved"));
-    assert_eq!(letter.report.lines().count(), HOSTILE.lines().count());
+    assert!(rendered.subject.starts_with("[prod] 1 problem, 1 resolved"));
+    assert_eq!(rendered.report.lines().count(), HOSTILE.lines().count());
 }
 
 #[test]
 fn what_does_not_fit_is_counted() {
-    let letter = Letter::new(&endless(), ROOM);
-    let length = letter.text().chars().count();
+    let rendered = Letter::new(&endless(), ROOM);
+    let length = rendered.text().chars().count();
     assert!((1500..=ROOM.max).contains(&length), "{length}");
-    let more = |line: &&str| line.starts_with("• and ");
-    let told = letter
+    let is_overflow_line = |line: &&str| line.starts_with("• and ");
+    let listed = rendered
         .body
         .lines()
         .filter(|line| line.starts_with("• host"))
         .count();
-    let left: usize = letter
+    let omitted: usize = rendered
         .body
         .lines()
-        .filter(more)
+        .filter(is_overflow_line)
         .map(|line| line.split(' ').nth(2).unwrap().parse::<usize>().unwrap())
         .sum();
-    assert_eq!(told + left, 1000, "{}", letter.body);
-    assert!(told >= 2 && letter.report.ends_with('…'));
-    assert_eq!(letter.subject.chars().count(), 150);
+    assert_eq!(listed + omitted, 1000, "{}", rendered.body);
+    assert!(listed >= 2 && rendered.report.ends_with('…'));
+    assert_eq!(rendered.subject.chars().count(), 150);
 }
