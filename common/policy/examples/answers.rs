@@ -1,4 +1,4 @@
-//! Answers questions about policies, one JSON line each: `tests/model.py` holds the answers against a model of its own.
+//! Evaluates policy queries, one JSON object per line. `tests/model.py` compares the results with its own model.
 
 use std::{
     error::Error,
@@ -53,8 +53,9 @@ fn answer(question: &Value) -> Result<Value, Box<dyn Error>> {
         }
         "overdue" => json!(policy()?.timetable(zone)?.overdue_at(source, number("finished"))),
         "plan" => {
-            let taken: Vec<(u64, Option<u64>, bool)> = serde_json::from_value(question["taken"].clone())?;
-            let taken: Vec<_> = taken
+            let candidates: Vec<(u64, Option<u64>, bool)> =
+                serde_json::from_value(question["taken"].clone())?;
+            let candidates: Vec<_> = candidates
                 .into_iter()
                 .map(|(at, counted, is_whole)| Taken {
                     at,
@@ -63,7 +64,7 @@ fn answer(question: &Value) -> Result<Value, Box<dyn Error>> {
                 })
                 .collect();
             let reasons = plan(
-                &taken,
+                &candidates,
                 &policy()?.rules()?.unwrap_or_default(),
                 &TimeZone::get(zone)?,
             );

@@ -11,7 +11,7 @@ use std::{fmt, time::Duration};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
-/// Without a `target`, a backup is due when one in this many bytes of the source is new.
+/// Without a `target`, a backup is due when the new data reaches the source's size divided by this.
 const TARGET_SHARE: u64 = 100;
 /// The interval is at most this many times the period that was observed.
 const EXTRAPOLATION_MAX: u64 = 2;
@@ -37,7 +37,7 @@ pub struct Bounds {
     target: Option<u64>,
 }
 
-/// What one backup found.
+/// The measurements of one backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sample {
     /// When it started.
@@ -59,7 +59,7 @@ pub struct Interval {
     rate: Option<u64>,
 }
 
-/// What decided an interval.
+/// The constraint that determined an interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Limit {
     Minimum,
@@ -103,7 +103,7 @@ impl Adaptive {
 }
 
 impl Bounds {
-    /// How many of the newest backups count.
+    /// How many of the newest backups are considered.
     pub const SAMPLES: usize = 5;
 
     /// The time in which the target amount of data is expected to change. `samples` are consecutive backups, newest first.
@@ -149,7 +149,7 @@ impl Bounds {
     }
 }
 
-/// `value * times / by`, or the largest value if that has no result.
+/// Computes `value * times / by`, or `u64::MAX` on overflow or division by zero.
 fn scale(value: u64, times: u64, by: u64) -> u64 {
     (u128::from(value) * u128::from(times))
         .checked_div(by.into())

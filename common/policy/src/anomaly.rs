@@ -15,17 +15,17 @@ use measures::Profile;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The number of normal backups that define what is usual.
+/// The number of normal backups that form the baseline.
 const WINDOW: usize = 5;
-/// Fewer files, repositories or objects than this fluctuate in ordinary use.
+/// Counts of files, repositories or objects below this fluctuate in ordinary use.
 const FEW_FILES: u64 = 10;
-/// The same for Git objects.
+/// The corresponding threshold for Git objects.
 const FEW_GIT_OBJECTS: u64 = 30;
-/// The same for keys and rows.
+/// The corresponding threshold for keys and rows.
 const FEW_ITEMS: u64 = 100;
-/// The same for bytes.
+/// The corresponding threshold for bytes.
 const FEW_BYTES: u64 = 64 << 10;
-/// The same for the output of a command, which has no other measure.
+/// The corresponding threshold for the output of a command, which has no other measure.
 const FEW_OUTPUT_BYTES: u64 = 1 << 10;
 /// A source with few files is compared by size only from this size on.
 const LARGE_FILES_BYTES: u64 = 16 << 20;
@@ -89,7 +89,7 @@ pub enum Assessment {
     Persists(Anomaly),
 }
 
-/// What a source normally contains. Suspect backups do not change it, however many follow.
+/// The baseline of a source's normal contents. Suspect backups do not change it, however many follow.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// The last normal backups, oldest first.
@@ -136,8 +136,9 @@ impl History {
         }
     }
 
-    /// The size to which [`crate::Usual`] compares the new data of the last backup, whose total size is `bytes`. Added
-    /// data is no surge, and neither is the rewrite of a database or a repository.
+    /// The size to which [`crate::ChangeBaseline`] compares the new data of the last backup, whose total size is
+    /// `bytes`. Returns `u64::MAX` if the backup cannot be a surge: it only added data, or rewrote a database or a
+    /// repository.
     #[must_use]
     pub fn surge_base(&self, bytes: u64) -> u64 {
         let may_surge = match (&self.suspect, &self.normal[..]) {
@@ -191,7 +192,7 @@ fn is_emptied(unit: Unit, good: &Profile, now: &Profile) -> bool {
     }
 }
 
-/// The former count, if the current one has collapsed.
+/// Returns the former count if the current one has collapsed.
 fn fallen_from(unit: Unit, usual: u64, good: &Profile, now: &Profile) -> Option<u64> {
     let (last, count) = (good.count(unit)?, now.count(unit)?);
     // The median reveals a deletion that was in progress during the last backup.

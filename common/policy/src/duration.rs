@@ -1,4 +1,4 @@
-//! Durations as people write them: `90s`, `1h30m`, `30 days`, `1y`.
+//! Parses and formats human-readable durations, such as `90s`, `1h30m`, `30 days` and `1y`.
 
 /// Parses a duration into milliseconds. `M` is refused, because it could mean minutes or months.
 #[must_use]
@@ -20,7 +20,8 @@ fn units(text: &str) -> impl Iterator<Item = &str> {
         .filter(|unit| !unit.is_empty())
 }
 
-/// The same in words that fit a sentence: the largest unit of which there are two.
+/// Formats a duration for use in a sentence, rounded down to seconds, minutes, hours or days. Hours and days are used
+/// only from two upwards.
 #[must_use]
 pub fn words(millis: u64) -> String {
     let (number, unit) = match millis / 60_000 {

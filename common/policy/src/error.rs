@@ -2,20 +2,20 @@
 
 use crate::schedule::ScheduleError;
 
-/// What is wrong with a policy, and what helps.
+/// An invalid setting in a policy, group or store document. The message says how to correct it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
-    /// Its schedule.
+    /// A schedule or time zone is invalid.
     #[error("schedule: {0}")]
     Schedule(#[from] ScheduleError),
-    /// Another setting.
+    /// Any other setting is invalid.
     #[error("{setting}: {text:?} {why}")]
     Setting {
-        /// Which one.
+        /// The setting's name.
         setting: &'static str,
-        /// As it was written.
+        /// Its value, as written.
         text: String,
-        /// What it should be.
+        /// Why the value is invalid, and what is expected.
         why: &'static str,
     },
 }

@@ -8,7 +8,7 @@ use holdfast_core::{Name, SourceRef};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-/// Most members of a group. A run is one catalog record, and expires in one entry.
+/// Maximum number of members. A run is one catalog record, and expires in one log entry.
 const MEMBERS_MAX: usize = 32;
 /// The spread of a group that specifies none.
 const SPREAD_DEFAULT_MS: u64 = 3600 * 1000;

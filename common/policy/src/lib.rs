@@ -1,4 +1,6 @@
-//! When backups are due, and which of them stay: decided by functions of times alone, without clocks, catalogs or waiting.
+//! Backup policies: schedules, retention, snapshot selection and anomaly detection.
+//!
+//! All decisions are pure functions. The crate reads no clock or catalog, and never waits.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

@@ -1,4 +1,4 @@
-//! The clock on the wall of a time zone: it is put forward and back, and now and then by a day.
+//! Converts between Unix time and local time, allowing for clock changes that skip or repeat an hour or even a day.
 
 use holdfast_core::UnixMillis;
 use jiff::{
@@ -7,14 +7,15 @@ use jiff::{
     tz::{AmbiguousOffset, TimeZone},
 };
 
-/// What it shows then; at the end of the calendar it stops.
+/// Converts Unix milliseconds to local time, saturating at the end of the calendar.
 pub(crate) fn zoned(at: UnixMillis, zone: &TimeZone) -> Zoned {
     let at = i64::try_from(at).unwrap_or(i64::MAX);
     let time = Timestamp::from_millisecond(at).unwrap_or(Timestamp::MAX);
     time.to_zoned(zone.clone())
 }
 
-/// When it first shows that time, or has passed it: what belongs to a time of the day happens once in each day.
+/// Returns the first instant at which the local time reaches or passes `time`. An event tied to a time of day therefore
+/// happens exactly once per day.
 pub(crate) fn first(time: DateTime, zone: &TimeZone) -> Option<UnixMillis> {
     let found = zone.to_ambiguous_timestamp(time);
     let mut first = found.earlier().ok()?;

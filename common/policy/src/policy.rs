@@ -1,4 +1,5 @@
-//! A policy as people write it: when sources are backed up, and which of their snapshots stay.
+//! The `Policy` document, which specifies when sources are backed up and which snapshots are retained, and its
+//! validation.
 
 use crate::{
     adaptive::Adaptive,
@@ -15,21 +16,21 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Name of the policy that sources have unless they name another.
+/// Name of the default policy, used by sources that name no other.
 pub const STANDARD: &str = "standard";
-/// Longest time over which runs are spread.
+/// Maximum value of `spread`.
 const SPREAD_MAX_MS: u64 = 24 * 3_600_000;
-/// Most snapshots or periods of one rule: a century of days.
+/// Maximum count in one retention rule: a century of days.
 const COUNT_MAX: u32 = 36_500;
-/// Whole snapshots that stay in any case, unless the policy says another number.
+/// Default of `keep.at_least`, the minimum number of complete snapshots to retain.
 const AT_LEAST: u32 = 3;
-/// How far a site may be behind, unless the policy says otherwise.
+/// Default of `max_lag`, the time by which a site may lag behind.
 const MAX_LAG_MS: u64 = 24 * 3_600_000;
 
-/// What a document says that it is.
+/// The document's `kind` field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// This.
+    /// The only accepted value.
     Policy,
 }
 
@@ -38,12 +39,12 @@ pub enum Kind {
 #[serde(deny_unknown_fields)]
 pub struct Policy {
     kind: Kind,
-    /// Its name, which sources give.
+    /// The name by which sources refer to the policy.
     pub name: Name,
-    /// When runs begin: cron's five fields, `@daily` and so on, or `@every 6h`. Without it none begins by itself.
+    /// When runs start: five cron fields, a name such as `@daily`, or `@every 6h`. Without it, no run is scheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
-    /// Instead of a schedule: runs begin when a backup of this source has ended well.
+    /// Instead of a schedule: a run starts after each successful backup of this source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_after: Option<SourceRef>,
     /// Instead of a schedule: an interval that follows the change rate of each source.
@@ -52,37 +53,38 @@ pub struct Policy {
     /// The order in which backups start and are copied to secondary stores.
     #[serde(default, skip_serializing_if = "Priority::is_default")]
     pub priority: Priority,
-    /// Whose clock the schedule, the window and the days of `keep` follow, such as Europe/Berlin.
+    /// The time zone of the schedule, the window and the periods of `keep`, such as Europe/Berlin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
-    /// Runs of different sources are spread over this time, so that not all begin at once.
+    /// Runs of different sources are spread over this duration, so that they do not all start at once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spread: Option<String>,
-    /// Hours in which runs may begin, such as 22:00-06:00.
+    /// The time of day during which runs may start, such as 22:00-06:00.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window: Option<String>,
-    /// What becomes of runs that could not begin, since the controller or the host was off.
+    /// How to handle runs that were missed because the controller or the host was down.
     #[serde(default, skip_serializing_if = "Missed::is_run")]
     pub missed: Missed,
-    /// Which snapshots stay. Without it all do.
+    /// The retention rules. Without them, all snapshots are retained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Keep>,
-    /// When the newest backup of a source is restored as a test, in the scratch directory of its agent: a schedule as above.
+    /// The schedule on which a source's newest snapshot is test-restored in its agent's scratch directory. It has the
+    /// syntax of `schedule`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test_restore: Option<String>,
-    /// Who is told of trouble: sections `[notify.NAME]` of controller.toml. Without it all of them.
+    /// The channels that receive alerts, as `[notify.NAME]` sections of `controller.toml`. The default is all channels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify: Option<Vec<Name>>,
-    /// Sites that hold copies, beside the primary one.
+    /// Sites that hold copies, in addition to the primary site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<Name>,
-    /// Sites that have a backup, or WAL, before it is acknowledged.
+    /// Sites that must have a backup or WAL before it is acknowledged.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<Name>,
-    /// What happens while one of those is away.
+    /// What to do while a site in `after` is unavailable.
     #[serde(default, skip_serializing_if = "OnUnavailable::is_wait")]
     pub on_unavailable: OnUnavailable,
-    /// How far a site may be behind before that is a problem, such as 6h; a day without it.
+    /// How far a site may lag behind before that is reported as a problem, such as 6h. The default is one day.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_lag: Option<String>,
     /// Backups are not compared with earlier ones. For caches and queues, which are often emptied.
@@ -90,58 +92,58 @@ pub struct Policy {
     pub ignore_anomalies: bool,
 }
 
-/// What happens while a site of `after` is away.
+/// What to do while a site in `after` is unavailable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnUnavailable {
-    /// Nothing is acknowledged.
+    /// Acknowledge nothing until the site is available again.
     #[default]
     Wait,
-    /// Backups are acknowledged without it, which is recorded and told.
+    /// Acknowledge backups without the site. This is recorded and reported.
     Degrade,
 }
 
 impl OnUnavailable {
-    /// Whether nothing is acknowledged.
+    /// Whether this is `Wait`, the default.
     #[must_use]
     pub fn is_wait(&self) -> bool {
         *self == Self::Wait
     }
 }
 
-/// Which snapshots stay: all that one of the rules wants.
+/// Retention rules. A snapshot is retained if any rule selects it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Keep {
-    /// So many of the newest.
+    /// Retain this many of the newest snapshots.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub last: u32,
-    /// All that are no older than this, such as 7d.
+    /// Retain all snapshots that are no older than this, such as 7d.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within: Option<String>,
-    /// The last one of so many hours, days, weeks, months, years.
+    /// Retain the last snapshot of each of this many hours.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hourly: u32,
-    /// See `hourly`.
+    /// Retain the last snapshot of each of this many days.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub daily: u32,
-    /// See `hourly`.
+    /// Retain the last snapshot of each of this many weeks.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub weekly: u32,
-    /// See `hourly`.
+    /// Retain the last snapshot of each of this many months.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub monthly: u32,
-    /// See `hourly`.
+    /// Retain the last snapshot of each of this many years.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub yearly: u32,
-    /// Never fewer whole ones than this.
+    /// Minimum number of complete snapshots to retain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_least: Option<u32>,
-    /// Of PostgreSQL sources: every moment of this time can be recovered, such as 14d. Older WAL goes, save what snapshots need
-    /// themselves. Without it WAL stays as long as the oldest snapshot.
+    /// For PostgreSQL sources, the point-in-time recovery window, such as 14d. Older WAL is deleted, except for the WAL
+    /// that snapshots themselves need. Without it, WAL is retained as long as the oldest snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<String>,
-    /// Snapshots that somebody asked for go by these rules too. Otherwise they stay.
+    /// Whether the rules also apply to manually requested snapshots. Otherwise those are retained.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub manual: bool,
 }
@@ -152,7 +154,7 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl Policy {
-    /// What sources have that name no other policy.
+    /// The default policy, for sources that name no other.
     #[must_use]
     pub fn standard(name: Name) -> Self {
         Self {
@@ -183,26 +185,26 @@ impl Policy {
         }
     }
 
-    /// The settings as JSON, for those who keep them.
+    /// Serialises the policy as JSON for storage.
     ///
     /// # Errors
-    /// Never for what was read from a document.
+    /// Never fails for a policy that was parsed from a document.
     pub fn to_json(&self) -> Result<String, serde_json::Error> {
         serde_json::to_string(self)
     }
 
-    /// The same back.
+    /// Parses a policy from JSON.
     ///
     /// # Errors
-    /// What is wrong with the text.
+    /// If the text is not a well-formed policy document.
     pub fn from_json(text: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str(text)
     }
 
-    /// Whether everything in it can be acted upon.
+    /// Validates all settings.
     ///
     /// # Errors
-    /// What is wrong, in words for who wrote it.
+    /// The first invalid setting, with a message for the policy's author.
     pub fn check(&self) -> Result<(), PolicyError> {
         self.timetable("UTC")?;
         if let (Some(first), Some(_)) = (&self.run_after, &self.schedule) {
@@ -262,12 +264,12 @@ impl Policy {
         }
     }
 
-    /// The sites of `sites` and of `after`.
+    /// The sites listed in `sites` and in `after`.
     pub fn all_sites(&self) -> impl Iterator<Item = &Name> {
         self.sites.iter().chain(&self.after)
     }
 
-    /// How far a site may be behind, in milliseconds.
+    /// How far a site may lag behind, in milliseconds.
     #[must_use]
     pub fn max_lag_ms(&self) -> u64 {
         self.max_lag
@@ -276,10 +278,10 @@ impl Policy {
             .unwrap_or(MAX_LAG_MS)
     }
 
-    /// When runs begin, by the clock of the policy's time zone, or of that one where it has none.
+    /// Builds the backup timetable. `zone` is used if the policy sets no time zone.
     ///
     /// # Errors
-    /// As of [`Self::check`].
+    /// Same as [`Self::check`].
     pub fn timetable(&self, zone: &str) -> Result<Timetable, PolicyError> {
         let zone = self.time_zone.as_deref().unwrap_or(zone);
         let bounds = self.adaptive.as_ref().map(Adaptive::bounds).transpose()?;
@@ -317,10 +319,10 @@ impl Policy {
         })
     }
 
-    /// When backups are restored as a test, by the clock of the policy's time zone, or of that one where it has none.
+    /// Returns the test restore schedule, if there is one. `zone` is used if the policy sets no time zone.
     ///
     /// # Errors
-    /// As of [`Self::check`].
+    /// Same as [`Self::check`].
     pub fn tests(&self, zone: &str) -> Result<Option<Schedule>, PolicyError> {
         let zone = self.time_zone.as_deref().unwrap_or(zone);
         let schedule = self
@@ -330,20 +332,20 @@ impl Policy {
         Ok(schedule.transpose()?)
     }
 
-    /// Over what time every moment can be recovered; none without such a rule.
+    /// Returns the length of the point-in-time recovery window, or `None` if `keep.recovery` is not set.
     ///
     /// # Errors
-    /// As of [`Self::check`].
+    /// Same as [`Self::check`].
     pub fn recovery(&self) -> Result<Option<Duration>, PolicyError> {
         let recovery = self.keep.as_ref().and_then(|keep| keep.recovery.as_deref());
         let millis = recovery.map(|text| age("keep.recovery", text)).transpose()?;
         Ok(millis.map(Duration::from_millis))
     }
 
-    /// Which snapshots stay; none when all do.
+    /// Returns the retention rules, or `None` if all snapshots are retained.
     ///
     /// # Errors
-    /// As of [`Self::check`].
+    /// Same as [`Self::check`].
     pub fn rules(&self) -> Result<Option<Rules>, PolicyError> {
         let Some(keep) = &self.keep else { return Ok(None) };
         let within = match &keep.within {
@@ -401,7 +403,8 @@ impl Policy {
     }
 }
 
-/// An age in milliseconds. In other programs `6m` is half a year: what is below an hour is a mistake.
+/// Parses a retention age into milliseconds. Units shorter than an hour are rejected, because `6m` means six months in
+/// other programs.
 fn age(name: &'static str, text: &str) -> Result<u64, PolicyError> {
     match duration::millis(text) {
         Some(millis) if duration::has_only_long_units(text) => Ok(millis),

@@ -13,7 +13,7 @@ use std::{
 const MEMBERS_MAX: usize = 64;
 /// `PATH_MAX`; it also bounds patterns and names.
 const TEXT_MAX: usize = 4096;
-/// The most entries in one list of a step.
+/// Maximum number of entries in one list of a step.
 const LIST_MAX: usize = 100;
 
 /// Restores one source, or the `members` of a group. The options correspond to those of `holdfastctl restore`.
@@ -141,8 +141,8 @@ impl RecoveryPoint {
 }
 
 impl RestoreStep {
-    /// Starts an agent's warning that a step would fail in the present state of its target. The controller decides whether
-    /// an earlier step may change that state.
+    /// The prefix of an agent's warning that a step would fail in the present state of its target. The controller
+    /// decides whether an earlier step may change that state.
     pub const OBSTACLE_PREFIX: &'static str = "the step would fail now: ";
 
     /// The restores of single sources. After validation, each has its `source` and `agent`.
@@ -207,7 +207,7 @@ impl RestoreStep {
             }
             target
                 .validate_target()
-                .map_err(|why| format!("restore of {source}: {why}"))?;
+                .map_err(|reason| format!("restore of {source}: {reason}"))?;
             if targets[..index].iter().any(|other| target.overlaps(other)) {
                 return Err(format!(
                     "restore of {source}: `to` overlaps the directory of another member; restore the inner \
@@ -268,11 +268,11 @@ impl RestoreStep {
     /// Whether two restores of single sources share a directory tree, so that they cannot run concurrently.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
-        let (Some(own), Some(theirs)) = (&self.to, &other.to) else {
+        let (Some(own_dir), Some(other_dir)) = (&self.to, &other.to) else {
             return false;
         };
         self.agent == other.agent
-            && (Path::new(own).starts_with(theirs) || Path::new(theirs).starts_with(own))
+            && (Path::new(own_dir).starts_with(other_dir) || Path::new(other_dir).starts_with(own_dir))
     }
 }
 

@@ -1,10 +1,11 @@
-//! Retention: which snapshots of a source stay, and why.
+//! Retention: decides which snapshots of a source are retained, and by which rules.
 //!
-//! Each rule looks at the whole history by itself, and a snapshot stays that any of them wants. Ages count from the newest snapshot, not
-//! from today: while no backup succeeds, nothing goes.
+//! Each rule examines the whole history independently, and a snapshot is retained if any rule selects it. Ages are
+//! measured from the newest snapshot and not from the current time, so nothing expires while backups are failing.
 //!
-//! **Architecture invariants.** Who applies the plan after each backup ends with what one look at a history without any deletion would
-//! keep; only `at_least` takes what is still there. The newest whole snapshot stays, whatever the rules say.
+//! **Architecture invariants.** Pruning after every backup retains the same snapshots as pruning the full history once.
+//! Only `at_least` is an exception, because it selects from the snapshots that remain. The newest complete snapshot is
+//! always retained.
 
 use crate::local_time::zoned;
 use holdfast_core::UnixMillis;
@@ -14,60 +15,60 @@ use std::{
     time::Duration,
 };
 
-/// How many snapshots stay. Rules that are 0 want nothing; where all are, everything stays.
+/// Validated retention rules. A rule that is 0 selects nothing. If all are 0, every snapshot is retained.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// So many of the newest.
+    /// Retain this many of the newest snapshots.
     pub last: u32,
-    /// All that are no older than this.
+    /// Retain all snapshots that are no older than this.
     pub within: Duration,
-    /// The last one of so many hours with backups, this one included.
+    /// Retain the last snapshot of this many hours that have backups, including the current hour.
     pub hourly: u32,
-    /// The last one of so many days, today included.
+    /// Retain the last snapshot of this many days, including today.
     pub daily: u32,
-    /// The last one of so many weeks, from Monday to Sunday, that are over.
+    /// Retain the last snapshot of this many finished weeks, from Monday to Sunday.
     pub weekly: u32,
-    /// The last one of so many months that are over.
+    /// Retain the last snapshot of this many finished months.
     pub monthly: u32,
-    /// The last one of so many years that are over.
+    /// Retain the last snapshot of this many finished years.
     pub yearly: u32,
-    /// Never fewer whole ones than this.
+    /// Minimum number of complete snapshots to retain.
     pub at_least: u32,
 }
 
-/// A snapshot, as far as retention looks at it.
+/// The properties of a snapshot that retention considers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Taken {
     /// When its backup started. Unlike the end, this falls into the period that the schedule intended.
     pub at: UnixMillis,
-    /// The same on a clock that counts on whatever the date is set to, where that is known.
+    /// The same instant on a monotonic clock that changes of the date do not affect, if known.
     pub counted: Option<u64>,
-    /// Nothing of it could not be read. One that is not whole takes no other's place.
+    /// Whether all source data could be read. A partial snapshot never displaces another snapshot.
     pub is_whole: bool,
 }
 
-/// Why a snapshot stays.
+/// Why a snapshot is retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// No rule asks for anything to go.
+    /// There are no rules, so nothing expires.
     NoRules,
-    /// It is the newest, or the newest whole one.
+    /// It is the newest snapshot, or the newest complete one.
     Newest,
-    /// By `last`.
+    /// Selected by `last`.
     Last,
-    /// By `within`.
+    /// Selected by `within`.
     Within,
-    /// By `hourly`.
+    /// Selected by `hourly`.
     Hourly,
-    /// By `daily`.
+    /// Selected by `daily`.
     Daily,
-    /// By `weekly`, or as what this week may leave.
+    /// Selected by `weekly`, or the current week's candidate for that rule.
     Weekly,
-    /// By `monthly`, or as what this month may leave.
+    /// Selected by `monthly`, or the current month's candidate for that rule.
     Monthly,
-    /// By `yearly`, or as what this year may leave.
+    /// Selected by `yearly`, or the current year's candidate for that rule.
     Yearly,
-    /// By `at_least`.
+    /// Selected by `at_least`.
     AtLeast,
 }
 
@@ -109,7 +110,8 @@ impl Rules {
     }
 }
 
-/// The reasons of each snapshot, which are given newest first; one without any can go. Hours, days and so on are those of the zone.
+/// Returns the reasons to retain each snapshot, in the order of `newest_first`. A snapshot without a reason may be
+/// deleted. Hours, days and longer periods are those of `zone`.
 #[must_use]
 pub fn plan(newest_first: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<Vec<Reason>> {
     let mut reasons = vec![Vec::new(); newest_first.len()];
@@ -120,24 +122,27 @@ pub fn plan(newest_first: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<Vec<R
     let Some(newest) = newest_first.first() else {
         return reasons;
     };
-    let whole: Vec<usize> = (0..newest_first.len())
-        .filter(|at| newest_first[*at].is_whole)
+    let complete: Vec<usize> = (0..newest_first.len())
+        .filter(|index| newest_first[*index].is_whole)
         .collect();
     reasons[0].push(Reason::Newest);
-    if let Some(first @ 1..) = whole.first().copied() {
+    if let Some(first @ 1..) = complete.first().copied() {
         reasons[first].push(Reason::Newest);
     }
     let last = rules.last as usize;
-    let older = whole.iter().copied().take(last).filter(|at| *at >= last);
-    for at in (0..last.min(newest_first.len())).chain(older) {
-        reasons[at].push(Reason::Last);
+    let older = complete.iter().copied().take(last).filter(|index| *index >= last);
+    for index in (0..last.min(newest_first.len())).chain(older) {
+        reasons[index].push(Reason::Last);
     }
-    for (taken, reasons) in newest_first.iter().zip(&mut reasons) {
-        if !rules.within.is_zero() && u128::from(age(newest, taken)) <= rules.within.as_millis() {
+    for (snapshot, reasons) in newest_first.iter().zip(&mut reasons) {
+        if !rules.within.is_zero() && u128::from(age(newest, snapshot)) <= rules.within.as_millis() {
             reasons.push(Reason::Within);
         }
     }
-    let times: Vec<Zoned> = newest_first.iter().map(|taken| zoned(taken.at, zone)).collect();
+    let times: Vec<Zoned> = newest_first
+        .iter()
+        .map(|snapshot| zoned(snapshot.at, zone))
+        .collect();
     for (count, reason) in [
         (rules.hourly, Reason::Hourly),
         (rules.daily, Reason::Daily),
@@ -145,75 +150,88 @@ pub fn plan(newest_first: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<Vec<R
         (rules.monthly, Reason::Monthly),
         (rules.yearly, Reason::Yearly),
     ] {
-        for at in tier(newest_first, &times, count, reason) {
-            reasons[at].push(reason);
+        for index in tier(newest_first, &times, count, reason) {
+            reasons[index].push(reason);
         }
     }
-    let kept = whole.iter().filter(|at| !reasons[**at].is_empty()).count();
-    let lacking = (rules.at_least as usize).saturating_sub(kept);
-    let more: Vec<usize> = whole
+    let kept = complete
+        .iter()
+        .filter(|index| !reasons[**index].is_empty())
+        .count();
+    let shortfall = (rules.at_least as usize).saturating_sub(kept);
+    let extra: Vec<usize> = complete
         .iter()
         .copied()
-        .filter(|at| reasons[*at].is_empty())
-        .take(lacking)
+        .filter(|index| reasons[*index].is_empty())
+        .take(shortfall)
         .collect();
-    for at in more {
-        reasons[at].push(Reason::AtLeast);
+    for index in extra {
+        reasons[index].push(Reason::AtLeast);
     }
     reasons
 }
 
-/// How much older a snapshot is than the newest. A clock that was wrong for a while makes none older than it is.
-fn age(newest: &Taken, taken: &Taken) -> u64 {
-    // None for one that is dated later: the clock was ahead when it was taken.
-    let by_date = newest.at.checked_sub(taken.at);
-    let counted = newest.counted.zip(taken.counted);
-    let counted = counted.map(|(newest, taken)| newest.saturating_sub(taken));
-    by_date.into_iter().chain(counted).min().unwrap_or_default()
+/// Returns how much older a snapshot is than the newest. The smaller of the wall-clock and monotonic differences is
+/// used, so a temporarily wrong clock cannot age a snapshot.
+fn age(newest: &Taken, snapshot: &Taken) -> u64 {
+    // `None` if the snapshot has a later date, because the clock was ahead when it was taken.
+    let by_date = newest.at.checked_sub(snapshot.at);
+    let by_monotonic = newest.counted.zip(snapshot.counted);
+    let by_monotonic = by_monotonic.map(|(newest, snapshot)| newest.saturating_sub(snapshot));
+    by_date.into_iter().chain(by_monotonic).min().unwrap_or_default()
 }
 
-/// Which snapshots a rule for periods wants: the last whole one of so many, and of the newest periods also what there is instead.
-fn tier(all: &[Taken], times: &[Zoned], count: u32, of: Reason) -> Vec<usize> {
-    let mut wanted = Vec::new();
-    // What is not over leaves its place to those that are: the last of a month cannot be known before its end.
-    let running_counts = matches!(of, Reason::Hourly | Reason::Daily);
-    let newest_periods = count as usize + usize::from(!running_counts);
-    let mut places = count;
-    for (rank, at) in last_of_periods(all, times, of).into_iter().enumerate() {
-        if places == 0 {
+/// Returns the indexes that a periodic rule retains: the last complete snapshot of each of `count` periods. For the
+/// newest periods, a partial or future-dated snapshot is also retained if it is the period's only candidate.
+fn tier(all: &[Taken], times: &[Zoned], count: u32, rule: Reason) -> Vec<usize> {
+    let mut retained = Vec::new();
+    // The current week, month or year does not use up the count, because its last snapshot is not known until it ends.
+    let counts_current_period = matches!(rule, Reason::Hourly | Reason::Daily);
+    let newest_periods = count as usize + usize::from(!counts_current_period);
+    let mut remaining = count;
+    for (rank, index) in last_of_periods(all, times, rule).into_iter().enumerate() {
+        if remaining == 0 {
             break;
         }
-        let (taken, time) = (&all[at], &times[at]);
-        if taken.is_whole && taken.at <= all[0].at {
-            // Only when its age says so too: a clock that is ahead ends nothing.
+        let (snapshot, time) = (&all[index], &times[index]);
+        if snapshot.is_whole && snapshot.at <= all[0].at {
+            // A period is over only if the snapshot's age confirms it, so a clock that is ahead cannot end a period.
             let is_over = || {
-                let now = zoned(taken.at.saturating_add(age(&all[0], taken)), time.time_zone());
-                period(&now, of) != period(time, of)
+                let now = zoned(
+                    snapshot.at.saturating_add(age(&all[0], snapshot)),
+                    time.time_zone(),
+                );
+                period(&now, rule) != period(time, rule)
             };
-            let counts = if rank == 0 { running_counts } else { is_over() };
-            places -= u32::from(counts);
-            wanted.push(at);
+            let uses_count = if rank == 0 {
+                counts_current_period
+            } else {
+                is_over()
+            };
+            remaining -= u32::from(uses_count);
+            retained.push(index);
         } else if rank < newest_periods {
-            wanted.push(at);
+            retained.push(index);
         }
     }
-    wanted
+    retained
 }
 
-/// The last whole snapshot of each period, or the last one where none is whole; newest period first.
-fn last_of_periods(all: &[Taken], times: &[Zoned], of: Reason) -> Vec<usize> {
+/// Returns the index of each period's last complete snapshot, or of its last snapshot if none is complete. The newest
+/// period comes first.
+fn last_of_periods(all: &[Taken], times: &[Zoned], rule: Reason) -> Vec<usize> {
     let mut last: Vec<usize> = Vec::new();
     let mut ranks = HashMap::new();
-    for (at, time) in times.iter().enumerate() {
-        match ranks.entry(period(time, of)) {
+    for (index, time) in times.iter().enumerate() {
+        match ranks.entry(period(time, rule)) {
             Entry::Vacant(entry) => {
                 entry.insert(last.len());
-                last.push(at);
+                last.push(index);
             }
             Entry::Occupied(entry) => {
                 let last = &mut last[*entry.get()];
-                if !all[*last].is_whole && all[at].is_whole {
-                    *last = at;
+                if !all[*last].is_whole && all[index].is_whole {
+                    *last = index;
                 }
             }
         }
@@ -221,9 +239,10 @@ fn last_of_periods(all: &[Taken], times: &[Zoned], of: Reason) -> Vec<usize> {
     last
 }
 
-/// What tells one period from the next. An hour that the clock shows twice is two.
-fn period(time: &Zoned, of: Reason) -> (i16, i16, i32) {
-    match of {
+/// Returns a key that identifies the period containing `time`. An hour that repeats after a clock change counts as two
+/// periods.
+fn period(time: &Zoned, rule: Reason) -> (i16, i16, i32) {
+    match rule {
         Reason::Hourly => (
             time.year(),
             time.day_of_year(),

@@ -1,7 +1,8 @@
-//! Schedules: when runs are due, by the clock on the wall or in even steps.
+//! Schedules: cron expressions in local time, and fixed intervals.
 //!
-//! Clocks are put forward and back. A run that belongs to an hour (`30 2 * * *`) takes place once all the same: after the change where
-//! that hour is skipped, in the first one where there are two. Runs of any hour (`0 * * * *`, `0 */6 * * *`) go by what the clock shows.
+//! Across daylight saving changes, a run at a fixed hour (`30 2 * * *`) happens exactly once: right after the change if
+//! that hour is skipped, and in the first occurrence if it repeats. Runs with a wildcard hour (`0 * * * *`, `0 */6 * *
+//! *`) happen whenever the local time matches.
 
 use crate::{
     duration::millis,
@@ -14,81 +15,82 @@ use croner::{
 use holdfast_core::UnixMillis;
 use jiff::{civil::DateTime, tz::TimeZone};
 
-/// Shortest time between two runs.
+/// Minimum interval between two runs.
 pub(crate) const EVERY_MIN_MS: u64 = 60_000;
-/// Longest: a year.
+/// Maximum interval between two runs: one year.
 pub(crate) const EVERY_MAX_MS: u64 = 366 * 24 * 3_600_000;
-/// Missed runs that are counted one by one: while a host is away its runs are looked up each second.
+/// Maximum number of missed runs that are counted individually. Counting must be cheap, because an offline host's
+/// schedule is evaluated every second.
 const MISSED_MAX: u32 = 100;
 
-/// Names of schedules.
+/// The accepted cron shorthands.
 const NAMES: [&str; 6] = ["@hourly", "@daily", "@weekly", "@monthly", "@yearly", "@annually"];
 
-/// When something is due.
+/// A parsed schedule.
 #[derive(Debug, Clone)]
 pub struct Schedule(Timing);
 
 #[derive(Debug, Clone)]
 enum Timing {
-    /// By the clock on the wall of a zone.
+    /// A cron expression in a time zone's local time.
     Cron(Box<Cron>, TimeZone),
-    /// In steps from a moment on.
+    /// A fixed interval, starting at `from`.
     Every { step: u64, from: UnixMillis },
 }
 
 /// A run that is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Due {
-    /// For when it was planned: of several that were missed, the last.
+    /// Its scheduled time. If several runs were missed, this is the time of the last.
     pub planned: UnixMillis,
-    /// How many before it were missed, a hundred at most.
+    /// The number of earlier runs that were missed, capped at 100.
     pub missed: u32,
 }
 
-/// What is wrong with a schedule, and what helps.
+/// An invalid schedule. The message says how to correct it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    /// Not five fields.
+    /// The expression does not have five fields.
     #[error(
         "{text:?} must have 5 fields, not {fields}: minute, hour, day of the month, month and weekday, for \
          example \"30 2 * * *\""
     )]
     Fields {
-        /// As it was written.
+        /// The schedule as written.
         text: String,
-        /// How many there are.
+        /// The number of fields found.
         fields: usize,
     },
-    /// A field that cannot be read.
+    /// A field cannot be parsed.
     #[error("{text:?} is not a valid schedule: {why}")]
     Pattern {
-        /// As it was written.
+        /// The schedule as written.
         text: String,
-        /// What the parser says.
+        /// The parser's message.
         why: String,
     },
-    /// For example 31 February.
+    /// The date never occurs, such as 31 February.
     #[error("{0:?} never runs: that date does not exist")]
     Never(String),
-    /// `@every` without a length, or with one that is too short or too long.
+    /// The interval after `@every` is missing, too short or too long.
     #[error("{0:?}: `@every` needs an interval from 1m to 366d, for example \"@every 6h\"")]
     Every(String),
-    /// No such place.
+    /// The time zone is unknown.
     #[error("unknown time zone {0:?}; use a name such as \"Europe/Berlin\" or \"UTC\"")]
     Zone(String),
 }
 
 impl Schedule {
-    /// Reads what people write: cron's five fields, `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly`, or `@every 6h`, which
-    /// counts from `from`.
+    /// Parses five cron fields, `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly`, or an interval such as `@every
+    /// 6h`, which counts from `from`.
     ///
     /// # Errors
-    /// What is wrong, in words for who wrote it.
+    /// If the schedule or the time zone is invalid.
     pub fn parse(text: &str, zone: &str, from: UnixMillis) -> Result<Self, ScheduleError> {
         let zone = TimeZone::get(zone).map_err(|_| ScheduleError::Zone(zone.to_owned()))?;
         let text = text.trim();
-        if let Some(length) = text.strip_prefix("@every") {
-            let step = millis(length.trim()).filter(|step| (EVERY_MIN_MS..=EVERY_MAX_MS).contains(step));
+        if let Some(interval) = text.strip_prefix("@every") {
+            let step = millis(interval.trim()).filter(|step| (EVERY_MIN_MS..=EVERY_MAX_MS).contains(step));
             let step = step.ok_or_else(|| ScheduleError::Every(text.to_owned()))?;
             return Ok(Self(Timing::Every { step, from }));
         }
@@ -141,7 +143,7 @@ impl Schedule {
             && days.iter().any(|field| field.starts_with('*'))
     }
 
-    /// The first time after that one. None once the calendar ends.
+    /// Returns the first scheduled time after `after`, or `None` beyond the end of the calendar.
     #[must_use]
     pub fn next(&self, after: UnixMillis) -> Option<UnixMillis> {
         match &self.0 {
@@ -150,7 +152,7 @@ impl Schedule {
                 let mut time = zoned(after, zone).datetime();
                 loop {
                     time = next_date(cron, time, false)?;
-                    // While the clock shows an hour again, its runs are over.
+                    // Skip a time that has already passed, so that a repeated hour does not repeat its runs.
                     if let Some(next) = first(time, zone).filter(|next| *next > after) {
                         return Some(next);
                     }
@@ -163,8 +165,8 @@ impl Schedule {
         }
     }
 
-    /// Whether a run is due that was planned after `since` (the last one, or the beginning) and until `now`. However many were
-    /// missed, one makes up for all.
+    /// Returns the run that is due, if one was scheduled after `since` (the previous run, or the schedule's start) and
+    /// no later than `now`. One run makes up for any number of missed ones.
     #[must_use]
     pub fn due(&self, since: UnixMillis, now: UnixMillis) -> Option<Due> {
         let mut planned = self.next(since).filter(|first| *first <= now)?;
@@ -181,7 +183,7 @@ impl Schedule {
         Some(Due { planned, missed })
     }
 
-    /// The last time until `until`, of which `known` is one.
+    /// Finds the last scheduled time up to `until` by binary search. `known` is a scheduled time at or before it.
     fn last(&self, mut known: UnixMillis, mut until: UnixMillis) -> UnixMillis {
         while until.saturating_sub(known) >= EVERY_MIN_MS {
             let middle = known.midpoint(until);
@@ -194,7 +196,7 @@ impl Schedule {
     }
 }
 
-/// The first time after that one at which the clock shows what the pattern wants.
+/// Returns the first instant after `after` at which the local time matches the pattern, including in a repeated hour.
 fn next_shown(cron: &Cron, zone: &TimeZone, after: UnixMillis) -> Option<UnixMillis> {
     let mut from = zoned(after, zone).timestamp();
     let mut is_change = false;
@@ -209,7 +211,7 @@ fn next_shown(cron: &Cron, zone: &TimeZone, after: UnixMillis) -> Option<UnixMil
     }
 }
 
-/// The next time in the calendar, where no clock is ever changed.
+/// Returns the next matching date and time, ignoring clock changes.
 fn next_date(cron: &Cron, after: DateTime, inclusive: bool) -> Option<DateTime> {
     let after = after.to_zoned(TimeZone::UTC).ok()?;
     let next = cron.find_next_occurrence(&after, inclusive).ok()?;

@@ -260,19 +260,20 @@ pub fn select(newest_first: &[Candidate], rule: Rule) -> Selection {
     }
 }
 
-/// For each candidate, whether it has lost most of the data of an earlier one. See [`Known`] for how long that lasts.
+/// For each candidate, whether it has lost most of the data of an earlier one. See [`FileCountBaseline`] for how long
+/// that lasts.
 #[must_use]
 pub fn shrunk(newest_first: &[Candidate], measure: Measure) -> Vec<bool> {
-    let (mut known, mut all) = (Known::default(), vec![false; newest_first.len()]);
-    for (candidate, has_shrunk) in newest_first.iter().zip(&mut all).rev() {
+    let (mut baseline, mut results) = (Known::default(), vec![false; newest_first.len()]);
+    for (candidate, has_shrunk) in newest_first.iter().zip(&mut results).rev() {
         let size = candidate.counts.and_then(|counts| measure.size(counts));
         if candidate.loss_accepted {
-            known.accept(size);
+            baseline.accept(size);
         } else {
-            *has_shrunk = known.note(candidate.finished_at, size);
+            *has_shrunk = baseline.note(candidate.finished_at, size);
         }
     }
-    all
+    results
 }
 
 #[cfg(test)]

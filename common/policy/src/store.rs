@@ -1,4 +1,4 @@
-//! A further store as people describe it: where it is, and when and how fast it is filled.
+//! The `Store` document, which describes a secondary store: its location, and when and how fast data is copied to it.
 
 use crate::{
     duration,
@@ -10,9 +10,10 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use std::ops::{Not, RangeInclusive};
 
-/// Below this many bytes a second, one pack would take hours.
+/// Minimum bandwidth in bytes per second. At a lower rate, one pack would take hours.
 const BANDWIDTH_MIN: u64 = 16 * 1024;
-/// Days of `lock_for`. A shorter lock would lapse in a brief outage; a longer one is taken for a typing error.
+/// The accepted values of `lock_for`, in days. A shorter lock would lapse in a brief outage, and a longer one is
+/// probably a typo.
 const LOCK_DAYS: RangeInclusive<u64> = 1..=366;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -26,22 +27,22 @@ enum Kind {
 #[serde(deny_unknown_fields)]
 pub struct StoreDocument {
     kind: Kind,
-    /// Its name.
+    /// The store's name.
     pub name: Name,
-    /// The site that it belongs to, which policies name.
+    /// The site that the store belongs to. Policies refer to sites.
     pub site: Name,
-    /// Where it is, seen from the controller's host.
+    /// The store's path or bucket URL, as seen from the controller's host.
     pub location: String,
-    /// Of a bucket: the file on the controller's host that has its endpoint and keys.
+    /// For a bucket, the file on the controller's host that holds the endpoint and keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<String>,
-    /// A disk that is carried away: its absence is no fault.
+    /// Whether the store is a removable disk, whose absence is not an error.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub removable: bool,
-    /// It is kept in another building.
+    /// Whether the store is kept in another building.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub offsite: bool,
-    /// Snapshots can be protected there, by S3 Object Lock.
+    /// Whether snapshots in the store can be protected by S3 Object Lock.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub object_lock: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -61,13 +62,13 @@ pub struct StoreDocument {
 }
 
 impl StoreDocument {
-    /// Whether everything in it can be acted upon.
+    /// Validates all settings.
     ///
     /// # Errors
-    /// What is wrong, in words for who wrote it.
+    /// The first invalid setting, with a message for the document's author.
     pub fn check(&self) -> Result<(), PolicyError> {
         self.check_location()?;
-        for (name, text, is_good, why) in [
+        for (name, text, is_valid, why) in [
             (
                 "max_lag",
                 &self.max_lag,
@@ -105,7 +106,7 @@ impl StoreDocument {
                 "is not a valid time window, such as 22:00-06:00",
             ),
         ] {
-            if let (Some(text), false) = (text, is_good) {
+            if let (Some(text), false) = (text, is_valid) {
                 return Err(setting(name, text, why));
             }
         }
@@ -132,13 +133,13 @@ impl StoreDocument {
         Err(setting("location", &self.location, why))
     }
 
-    /// Whether its location is a path.
+    /// Whether the location is a file system path.
     #[must_use]
     pub fn is_directory(&self) -> bool {
         self.location.starts_with('/')
     }
 
-    /// Whether it is of another kind than the primary store, which is a `disk`.
+    /// Whether the store uses a different medium from the primary store, which counts as a `disk`.
     #[must_use]
     pub fn is_other_medium(&self) -> bool {
         match &self.medium {
@@ -147,31 +148,31 @@ impl StoreDocument {
         }
     }
 
-    /// Whether all of it is read again each month.
+    /// Whether all of the store's data is read back every month.
     #[must_use]
     pub fn is_scrubbed(&self) -> bool {
         self.scrub.unwrap_or(self.is_directory())
     }
 
-    /// Milliseconds for which everything in it is locked.
+    /// How long objects in the store are locked, in milliseconds.
     #[must_use]
     pub fn lock_period(&self) -> Option<u64> {
         duration::millis(self.lock_for.as_deref()?).filter(|period| LOCK_DAYS.contains(&(period / DAY_MS)))
     }
 
-    /// How far it may be behind, whatever the other stores of its site have.
+    /// How far this store may lag behind, regardless of the other stores of its site.
     #[must_use]
     pub fn max_lag_ms(&self) -> Option<u64> {
         duration::millis(self.max_lag.as_deref()?)
     }
 
-    /// Most bytes that it is given.
+    /// Maximum number of bytes to store.
     #[must_use]
     pub fn capacity(&self) -> Option<u64> {
         bytes(self.capacity.as_deref()?)
     }
 
-    /// Most bytes a second while it catches up.
+    /// Maximum rate in bytes per second while the store catches up.
     #[must_use]
     pub fn bandwidth(&self) -> Option<u64> {
         parse_rate(self.bandwidth.as_deref()?)
@@ -179,7 +180,7 @@ impl StoreDocument {
             .filter(|rate| *rate >= BANDWIDTH_MIN)
     }
 
-    /// Whether it may catch up at that time, by the clock of that zone.
+    /// Whether the store's window allows it to catch up at time `at`, in the time zone `zone`.
     #[must_use]
     pub fn is_open(&self, at: UnixMillis, zone: &str) -> bool {
         self.window()

@@ -37,15 +37,15 @@ pub fn keeps_schedule(new: &Policy, old: &Policy) -> bool {
 
 /// `None` if either policy has no valid rules.
 fn rules_cover(new: &Policy, old: &Policy) -> Option<bool> {
-    let (next, last) = (new.rules().ok()??, old.rules().ok()??);
+    let (new_rules, old_rules) = (new.rules().ok()??, old.rules().ok()??);
     let counts = [
-        (next.last, last.last),
-        (next.hourly, last.hourly),
-        (next.daily, last.daily),
-        (next.weekly, last.weekly),
-        (next.monthly, last.monthly),
-        (next.yearly, last.yearly),
-        (next.at_least, last.at_least),
+        (new_rules.last, old_rules.last),
+        (new_rules.hourly, old_rules.hourly),
+        (new_rules.daily, old_rules.daily),
+        (new_rules.weekly, old_rules.weekly),
+        (new_rules.monthly, old_rules.monthly),
+        (new_rules.yearly, old_rules.yearly),
+        (new_rules.at_least, old_rules.at_least),
     ];
     // Without `recovery`, WAL is retained as long as the oldest snapshot. With it, the window's base snapshots
     // are retained too. Adding and removing it can therefore both lose data.
@@ -54,7 +54,7 @@ fn rules_cover(new: &Policy, old: &Policy) -> Option<bool> {
         (new, old) => new == old,
     };
     // More frequent backups shorten the period that a number of snapshots covers.
-    let is_counted = last.last > 0 || last.hourly > 0;
+    let is_counted = old_rules.last > 0 || old_rules.hourly > 0;
     let keeps_pace = !is_counted
         || (new.schedule == old.schedule && new.run_after == old.run_after && new.adaptive == old.adaptive);
     // Another zone moves the boundaries between days.
@@ -62,7 +62,7 @@ fn rules_cover(new: &Policy, old: &Policy) -> Option<bool> {
     let keeps_manual = !new.keep.as_ref()?.manual || old.keep.as_ref()?.manual;
     Some(
         counts.iter().all(|(new, old)| new >= old)
-            && next.within >= last.within
+            && new_rules.within >= old_rules.within
             && keeps_wal
             && keeps_pace
             && keeps_zone

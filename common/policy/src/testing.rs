@@ -1,4 +1,4 @@
-//! Repeatable randomness for tests (SplitMix64, Steele, Lea, Flood 2014).
+//! A seeded random number generator for tests (`SplitMix64`; Steele, Lea and Flood, 2014).
 
 pub struct Rng(u64);
 
@@ -15,7 +15,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Below `bound`, which must not be 0.
+    /// Returns a number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.bits() % bound
     }

@@ -1,6 +1,7 @@
-//! The timetable of one source: which run is next, when it begins, and by when a snapshot is overdue.
+//! The timetable of one source: which run is next, when it starts, and when a snapshot becomes overdue.
 //!
-//! A pure function of what became of earlier runs: whoever asks again, after a restart or on another controller, gets the same answer.
+//! Results depend only on the arguments, which include the outcome of earlier runs. They are therefore the same after a
+//! restart and on every controller.
 
 use crate::{
     adaptive::{Bounds, Interval},
@@ -12,14 +13,15 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 const MINUTE: u64 = 60_000;
-/// Pauses before a failed run is tried again. After the last one the next planned run counts.
+/// Pauses before the retries of a failed run. After the last retry, the source waits for its next scheduled run.
 const RETRY_PAUSES_MS: [u64; 3] = [10 * MINUTE, 30 * MINUTE, 90 * MINUTE];
-/// A run that begins later than this was missed, not late.
+/// A run that would start later than this counts as missed.
 const LATE_MAX_MS: u64 = 60 * MINUTE;
-/// How long a run may take before its snapshot is overdue: a quarter of the time between runs, within these bounds.
+/// Bounds of the grace period that a run gets before its snapshot is overdue. Within them, it is a quarter of the time
+/// between runs.
 const GRACE_MS: (u64, u64) = (15 * MINUTE, 6 * 60 * MINUTE);
 
-/// When runs begin.
+/// A policy's timing settings, which together determine when runs start.
 #[derive(Debug, Clone)]
 pub struct Timetable {
     pub(crate) schedule: Option<Schedule>,
@@ -30,32 +32,32 @@ pub struct Timetable {
     pub(crate) missed: Missed,
 }
 
-/// What became of earlier runs.
+/// The outcome of a source's last run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// For when the last run was planned; in the beginning, when the source got its schedule.
+    /// The scheduled time of the last run. Before the first run, the time at which the source got its schedule.
     pub planned: UnixMillis,
-    /// How often that run has failed; 0 when it did not.
+    /// How often that run has failed; 0 if it has not.
     pub failures: u32,
-    /// When it last did.
+    /// When it last failed.
     pub failed_at: UnixMillis,
 }
 
-/// A run of the timetable.
+/// An upcoming or due run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// For when it is planned: a time of the schedule, and the source's place in the spread.
+    /// Its scheduled time, including the source's offset in the spread.
     pub planned: UnixMillis,
-    /// It begins no earlier. It is due when this has passed.
+    /// Its earliest start time. The run is due once this has passed.
     pub begins: UnixMillis,
-    /// How many before it were missed.
+    /// The number of earlier runs that were missed.
     pub missed: u32,
-    /// The last run failed, and this is the same once more.
+    /// Whether this is a retry of the last run, which failed.
     pub is_retry: bool,
 }
 
 impl Timetable {
-    /// The zone whose days count.
+    /// The time zone that defines the timetable's days.
     #[must_use]
     pub fn zone(&self) -> &TimeZone {
         &self.zone
@@ -77,7 +79,7 @@ impl Timetable {
         }
     }
 
-    /// The next run of the source of that name; none without a schedule.
+    /// Returns the next run of `source`, or `None` if there is no schedule.
     #[must_use]
     pub fn next(&self, source: &str, progress: &Progress, now: UnixMillis) -> Option<Run> {
         let schedule = self.schedule.as_ref()?;
@@ -89,7 +91,7 @@ impl Timetable {
             is_retry: false,
         };
         if progress.planned > now {
-            // The clock was ahead when that was noted. Nobody knows how old it is.
+            // The clock was ahead when the last run was recorded, so its age is unknown. Run now.
             return Some(run(now, self.opens(now), 0));
         }
         let shifted = |at: UnixMillis| at.saturating_sub(offset);
@@ -105,7 +107,8 @@ impl Timetable {
         self.or_retry(next, progress, now)
     }
 
-    /// The next run of a source that follows another one, of which the last backup ended at `ended`; none until there is a newer one.
+    /// Returns the next run of a source that runs after another source, whose last backup finished at `ended`. Without
+    /// a pending retry, returns `None` until that source has a newer backup.
     #[must_use]
     pub fn next_after(&self, ended: UnixMillis, progress: &Progress, now: UnixMillis) -> Option<Run> {
         let is_new = ended > progress.planned && ended <= now;
@@ -120,7 +123,7 @@ impl Timetable {
         self.or_retry(next.flatten(), progress, now)
     }
 
-    /// That run, or before it the last one once more.
+    /// Returns `next`, or a retry of the failed last run if that comes first.
     fn or_retry(&self, next: Option<Run>, progress: &Progress, now: UnixMillis) -> Option<Run> {
         let pause = match progress.failures {
             0 => None,
@@ -135,14 +138,14 @@ impl Timetable {
                 is_retry: true,
             })
         });
-        // A planned run that can begin now makes up for the one that failed.
+        // A scheduled run that can start by the time of the retry replaces it.
         match (retry, next) {
             (Some(retry), Some(next)) if next.begins <= retry.begins.max(now) => Some(next),
             (retry, next) => retry.or(next),
         }
     }
 
-    /// When the runs after that one begin.
+    /// Returns the start times of up to `count` runs that follow `after`.
     #[must_use]
     pub fn following(&self, source: &str, after: &Run, count: usize) -> Vec<UnixMillis> {
         let mut begins = Vec::new();
@@ -151,7 +154,7 @@ impl Timetable {
             && let Some(next) = self.planned(source, planned)
         {
             let time = self.opens(next);
-            // A window lets what gathered before it begin once.
+            // Runs that accumulate while the window is closed start only once.
             if time > after.begins && begins.last() != Some(&time) {
                 begins.push(time);
             }
@@ -160,7 +163,7 @@ impl Timetable {
         begins
     }
 
-    /// By when there is to be a newer snapshot than the one that was finished then.
+    /// Returns the deadline for the next snapshot, given that the last one finished at `finished`.
     #[must_use]
     pub fn overdue_at(&self, source: &str, finished: UnixMillis) -> Option<UnixMillis> {
         let next = self.planned(source, finished)?;
@@ -169,17 +172,18 @@ impl Timetable {
         Some(self.opens(next).saturating_add(grace))
     }
 
-    /// The first time after that one for which a run of the source is planned.
+    /// Returns the source's first scheduled time after `after`, including its offset.
     fn planned(&self, source: &str, after: UnixMillis) -> Option<UnixMillis> {
         let offset = self.offset(source);
         let next = self.schedule.as_ref()?.next(after.saturating_sub(offset))?;
         Some(next.saturating_add(offset))
     }
 
-    /// When a run begins that was to begin at `at`. None when it was missed, and the policy makes up for none.
+    /// Returns the start time of a run that was due at `at`, or `None` if it was missed and the policy skips missed
+    /// runs.
     fn begins(&self, at: UnixMillis, now: UnixMillis) -> Option<UnixMillis> {
         let wanted = self.opens(at);
-        // Its window may have closed meanwhile.
+        // The window may have closed in the meantime.
         let open = self.opens(now.max(wanted));
         let is_late = open - wanted > LATE_MAX_MS;
         match self.missed {
@@ -189,7 +193,7 @@ impl Timetable {
         }
     }
 
-    /// The first moment from then on at which the policy lets runs begin.
+    /// Returns the earliest time at or after `at` at which the policy's window allows a run to start.
     #[must_use]
     pub fn opens(&self, at: UnixMillis) -> UnixMillis {
         self.window
@@ -197,9 +201,9 @@ impl Timetable {
             .map_or(at, |window| window.opens(at, &self.zone))
     }
 
-    /// How much later than the schedule says a source begins: always the same, so that its runs keep their distance.
+    /// Returns the source's delay within the spread. It is constant, so that the source's runs stay evenly spaced.
     fn offset(&self, source: &str) -> u64 {
-        // FNV-1a, and a last mix: names that end alike are to lie apart.
+        // FNV-1a with a final mixing step, so that similar names get different offsets.
         let hash = source.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
@@ -208,14 +212,14 @@ impl Timetable {
     }
 }
 
-/// What becomes of runs that could not begin.
+/// How to handle missed runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Missed {
-    /// One makes up for all of them.
+    /// Start one run to make up for all of them.
     #[default]
     Run,
-    /// The next one is as planned.
+    /// Wait for the next scheduled run.
     Skip,
 }
 

@@ -1,13 +1,14 @@
-//! Hours of the day in which runs may begin.
+//! Daily time windows during which runs may start.
 
 use crate::local_time::{first, zoned};
 use holdfast_core::UnixMillis;
 use jiff::{ToSpan as _, civil, tz::TimeZone};
 
-/// Days that are looked at: a window of yesterday may be open still, and the clock may skip a day.
+/// Number of days to search from today, in addition to yesterday, whose window may still be open. The margin allows for
+/// a clock change that skips a day.
 const DAYS: i64 = 4;
 
-/// From one time of the day to another, on the clock on the wall; over midnight where the second is earlier.
+/// A daily range of local time. It spans midnight if `to` is earlier than `from`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Window {
     from: civil::Time,
@@ -15,7 +16,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Reads `22:00-06:00`.
+    /// Parses a window such as `22:00-06:00`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (from, to) = text.split_once('-')?;
         let time = |text: &str| {
@@ -31,7 +32,7 @@ impl Window {
         (from != to).then_some(Self { from, to })
     }
 
-    /// The first moment from `at` on at which a run may begin.
+    /// Returns the earliest time at or after `at` at which the window is open.
     pub(crate) fn opens(&self, at: UnixMillis, zone: &TimeZone) -> UnixMillis {
         let today = zoned(at, zone).date();
         let days = (-1..DAYS).filter_map(|days| today.checked_add(days.days()).ok());
@@ -40,7 +41,8 @@ impl Window {
         next.map_or(at, |(opens, _)| at.max(opens))
     }
 
-    /// The window that opens on that day. One that the clock skips is open as long after the change: each day has one.
+    /// Returns the opening and closing times of the window that opens on `day`. If a clock change skips the whole
+    /// window, it opens after the change for its usual length, so that every day has one.
     fn on(&self, day: civil::Date, zone: &TimeZone) -> Option<(UnixMillis, UnixMillis)> {
         let end = if self.from < self.to {
             day
@@ -49,8 +51,8 @@ impl Window {
         };
         let (from, to) = (day.to_datetime(self.from), end.to_datetime(self.to));
         let (opens, closes) = (first(from, zone)?, first(to, zone)?);
-        let lasts = u64::try_from(from.duration_until(to).as_millis()).ok()?;
-        Some((opens, if closes > opens { closes } else { opens + lasts }))
+        let length = u64::try_from(from.duration_until(to).as_millis()).ok()?;
+        Some((opens, if closes > opens { closes } else { opens + length }))
     }
 }
 
@@ -83,7 +85,7 @@ mod tests {
         ] {
             assert_eq!(night.opens(at(now), &zone), at(opens), "{now}");
         }
-        // On 29 March the clock goes from 2 to 3, on 25 October from 3 to 2.
+        // On 29 March the clocks go from 02:00 to 03:00, and on 25 October from 03:00 to 02:00.
         for (window, now, opens) in [
             ("2:30-4:00", "2026-03-29T00:00+01", "2026-03-29T03:00+02"),
             ("2:00-3:00", "2026-03-29T00:00+01", "2026-03-29T03:00+02"),

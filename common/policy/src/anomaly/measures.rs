@@ -90,7 +90,7 @@ pub(super) struct Profile {
 }
 
 impl DataKind {
-    /// What is compared, in order.
+    /// The units that are compared, in order.
     pub(super) fn units(self) -> &'static [Unit] {
         match self {
             Self::Files => &[Unit::Files, Unit::Bytes],

@@ -99,7 +99,7 @@ impl Disk {
                 !expires
             });
         }
-        // Now and then somebody returns from a holiday.
+        // Occasionally a user returns from a holiday and uploads many photos.
         let uploads = if rng.below(15) == 0 { photos * 50 } else { photos };
         for _ in 0..rng.below(uploads + 1) {
             self.add(Content::Photo, MIB + rng.below(8 * MIB));
@@ -263,9 +263,9 @@ fn servers_are_compared_by_items_size_and_density() {
         ("compressed and encrypted", Command, (None, big, 0), (None, big / 6, 4), true),
         ("a short message", Command, (None, 900, 0), (None, 20, 4), false),
     ];
-    for (what, kind, before, now, is_suspect) in cases {
+    for (case, kind, before, now, is_suspect) in cases {
         let [before, now] = [before, now].map(|(items, bytes, class)| stream(kind, items, bytes, class));
-        assert_eq!(second(&before, &now).is_some(), is_suspect, "{what}");
+        assert_eq!(second(&before, &now).is_some(), is_suspect, "{case}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Retention against a model that never deletes, and cases that people know.
+//! Tests retention against a model that sees the full history, and on specific cases.
 
 use super::*;
 use crate::testing::Rng;
@@ -16,22 +16,22 @@ fn at(text: &str) -> UnixMillis {
     text.parse::<Timestamp>().unwrap().as_millisecond() as u64
 }
 
-/// What stays after the plan was applied to it.
+/// Removes the snapshots that the rules do not retain.
 fn prune(newest_first: &mut Vec<Taken>, rules: &Rules, zone: &TimeZone) {
     let mut reasons = plan(newest_first, rules, zone).into_iter();
     newest_first.retain(|_| reasons.next().is_some_and(|reasons| !reasons.is_empty()));
 }
 
-/// The model: from a history without any deletion, the last snapshot of each period by a map.
+/// The reference model. It selects the last snapshot of each period from a history in which nothing was deleted.
 fn model(all: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<UnixMillis> {
     let mut kept: Vec<UnixMillis> = Vec::new();
     let newest = all[0].at;
     kept.push(newest);
-    kept.extend(all.iter().take(rules.last as usize).map(|taken| taken.at));
+    kept.extend(all.iter().take(rules.last as usize).map(|snapshot| snapshot.at));
     let within = rules.within.as_millis() as u64;
     kept.extend(
         all.iter()
-            .map(|taken| taken.at)
+            .map(|snapshot| snapshot.at)
             .filter(|at| within > 0 && newest - at <= within),
     );
     let tiers: [(u32, bool, &str); 5] = [
@@ -41,18 +41,18 @@ fn model(all: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<UnixMillis> {
         (rules.monthly, false, "%Y-%m"),
         (rules.yearly, false, "%Y"),
     ];
-    for (count, running_counts, format) in tiers {
+    for (count, counts_current_period, format) in tiers {
         if count == 0 {
             continue;
         }
         let mut last: BTreeMap<UnixMillis, String> = BTreeMap::new();
-        for taken in all {
-            let name = zoned(taken.at, zone).strftime(format).to_string();
+        for snapshot in all {
+            let name = zoned(snapshot.at, zone).strftime(format).to_string();
             if !last.values().any(|known| *known == name) {
-                last.insert(taken.at, name);
+                last.insert(snapshot.at, name);
             }
         }
-        let count = count as usize + usize::from(!running_counts);
+        let count = count as usize + usize::from(!counts_current_period);
         kept.extend(last.keys().rev().take(count));
     }
     kept.sort_unstable_by(|a, b| b.cmp(a));
@@ -65,15 +65,15 @@ fn who_applies_the_plan_after_each_backup_ends_where_one_look_at_everything_woul
     for seed in 0..30 {
         let mut rng = Rng::new(seed);
         let zone = zone(["Europe/Berlin", "America/New_York", "Australia/Lord_Howe"][rng.below(3) as usize]);
-        let mut some = |most: u64| rng.below(most + 1) as u32;
+        let mut up_to = |max: u64| rng.below(max + 1) as u32;
         let rules = Rules {
-            last: some(3),
-            within: Duration::from_millis(u64::from(some(4)) * DAY),
-            hourly: some(30),
-            daily: some(12),
-            weekly: some(6),
-            monthly: some(14),
-            yearly: some(3),
+            last: up_to(3),
+            within: Duration::from_millis(u64::from(up_to(4)) * DAY),
+            hourly: up_to(30),
+            daily: up_to(12),
+            weekly: up_to(6),
+            monthly: up_to(14),
+            yearly: up_to(3),
             at_least: 0,
         };
         if rules.is_empty() {
@@ -84,49 +84,50 @@ fn who_applies_the_plan_after_each_backup_ends_where_one_look_at_everything_woul
         for _ in 0..300 {
             let longest = [3 * HOUR, DAY, 5 * DAY][rng.below(3) as usize];
             now += HOUR / 2 + rng.below(longest);
-            let taken = Taken {
+            let snapshot = Taken {
                 at: now,
                 counted: None,
                 is_whole: true,
             };
-            all.insert(0, taken);
-            kept.insert(0, taken);
+            all.insert(0, snapshot);
+            kept.insert(0, snapshot);
             prune(&mut kept, &rules, &zone);
         }
-        let kept: Vec<UnixMillis> = kept.iter().map(|taken| taken.at).collect();
+        let kept: Vec<UnixMillis> = kept.iter().map(|snapshot| snapshot.at).collect();
         assert_eq!(kept, model(&all, &rules, &zone), "seed {seed}: {rules:?}");
     }
 }
 
-/// The same where a model would be as long as what it tries: partial snapshots, and controllers that were off for a while.
+/// Checks the same property with partial snapshots and controller downtime. A model would be as complex as the code, so
+/// the reference is a single prune of the full history.
 #[test]
 fn that_is_so_with_partial_snapshots_and_without_power() {
     for seed in 0..40 {
         let mut rng = Rng::new(2000 + seed);
-        let mut some = |most: u64| rng.below(most + 1) as u32;
+        let mut up_to = |max: u64| rng.below(max + 1) as u32;
         let rules = Rules {
-            last: some(3),
-            hourly: some(8),
-            daily: 1 + some(7),
-            weekly: some(5),
-            monthly: some(5),
+            last: up_to(3),
+            hourly: up_to(8),
+            daily: 1 + up_to(7),
+            weekly: up_to(5),
+            monthly: up_to(5),
             ..Rules::default()
         };
         let (mut now, mut counted) = (at("2024-02-01T03:00:00Z"), 0);
         let (mut all, mut kept) = (Vec::new(), Vec::new());
         for _ in 0..120 {
-            let (on, off) = (
+            let (uptime, downtime) = (
                 rng.below(2 * DAY),
                 rng.below(5).saturating_sub(3) * rng.below(9 * DAY),
             );
-            (now, counted) = (now + on + off, counted + on);
-            let taken = Taken {
+            (now, counted) = (now + uptime + downtime, counted + uptime);
+            let snapshot = Taken {
                 at: now,
                 counted: Some(counted),
                 is_whole: rng.below(3) > 0,
             };
-            all.insert(0, taken);
-            kept.insert(0, taken);
+            all.insert(0, snapshot);
+            kept.insert(0, snapshot);
             prune(&mut kept, &rules, &TimeZone::UTC);
         }
         prune(&mut all, &rules, &TimeZone::UTC);
@@ -146,11 +147,11 @@ fn partial_snapshots_take_no_place_and_whole_ones_never_run_out() {
             ..Rules::default()
         };
         let (mut now, mut kept) = (at("2024-02-01T03:00:00Z"), Vec::new());
-        let mut whole = 0;
+        let mut complete = 0;
         for _ in 0..200 {
             now += DAY / 2 + rng.below(DAY);
             let is_whole = rng.below(3) > 0;
-            whole += usize::from(is_whole);
+            complete += usize::from(is_whole);
             kept.insert(
                 0,
                 Taken {
@@ -160,10 +161,17 @@ fn partial_snapshots_take_no_place_and_whole_ones_never_run_out() {
                 },
             );
             prune(&mut kept, &rules, &TimeZone::UTC);
-            let left = kept.iter().filter(|taken| taken.is_whole).count();
-            assert!(left >= whole.min(3), "seed {seed}: {left} whole ones are left");
-            let most = 2 * (rules.daily + rules.weekly + rules.monthly) as usize + 8;
-            assert!(kept.len() <= most, "seed {seed}: {} stay", kept.len());
+            let left = kept.iter().filter(|snapshot| snapshot.is_whole).count();
+            assert!(
+                left >= complete.min(3),
+                "seed {seed}: {left} complete snapshots are left"
+            );
+            let max = 2 * (rules.daily + rules.weekly + rules.monthly) as usize + 8;
+            assert!(
+                kept.len() <= max,
+                "seed {seed}: {} snapshots are retained",
+                kept.len()
+            );
         }
     }
 }
@@ -172,19 +180,19 @@ fn partial_snapshots_take_no_place_and_whole_ones_never_run_out() {
 fn time_stands_still_while_nothing_succeeds_and_no_rules_keep_everything() {
     let days = |days: &[u64]| -> Vec<Taken> {
         let begin = at("2026-01-01T02:00:00Z");
-        let taken = days.iter().map(|day| Taken {
+        let snapshot = days.iter().map(|day| Taken {
             at: begin + day * DAY,
             counted: None,
             is_whole: true,
         });
-        taken.collect()
+        snapshot.collect()
     };
     let rules = Rules {
         daily: 3,
         within: Duration::from_secs(2 * 24 * 3600),
         ..Rules::default()
     };
-    // However long ago that was.
+    // The result does not depend on the current time.
     let reasons = plan(&days(&[4, 3, 2, 1, 0]), &rules, &TimeZone::UTC);
     let kept: Vec<bool> = reasons.iter().map(|reasons| !reasons.is_empty()).collect();
     assert_eq!(kept, [true, true, true, false, false]);
@@ -215,7 +223,7 @@ fn the_last_of_a_month_is_not_taken_by_the_daily_rule() {
     }
     let days: Vec<String> = kept
         .iter()
-        .map(|taken| zoned(taken.at, &TimeZone::UTC).date().to_string())
+        .map(|snapshot| zoned(snapshot.at, &TimeZone::UTC).date().to_string())
         .collect();
     assert_eq!(
         days,
@@ -235,17 +243,17 @@ fn a_clock_that_is_years_ahead_makes_nothing_old() {
         within: Duration::from_secs(7 * 24 * 3600),
         ..Rules::default()
     };
-    let taken = |at, day| Taken {
+    let snapshot = |at, day| Taken {
         at,
         counted: Some(day * DAY),
         is_whole: true,
     };
     let begin = at("2026-01-01T02:00:00Z");
     let all = [
-        taken(begin + 3650 * DAY, 12),
-        taken(begin + 10 * DAY, 10),
-        taken(begin + 5 * DAY, 5),
-        taken(begin, 0),
+        snapshot(begin + 3650 * DAY, 12),
+        snapshot(begin + 10 * DAY, 10),
+        snapshot(begin + 5 * DAY, 5),
+        snapshot(begin, 0),
     ];
     let kept = plan(&all, &rules, &TimeZone::UTC);
     let kept: Vec<bool> = kept.iter().map(|reasons| !reasons.is_empty()).collect();
@@ -254,7 +262,7 @@ fn a_clock_that_is_years_ahead_makes_nothing_old() {
 
 #[test]
 fn a_date_that_is_wrong_takes_no_place() {
-    let taken = |date, counted| Taken {
+    let snapshot = |date, counted| Taken {
         at: at(date),
         counted,
         is_whole: true,
@@ -270,32 +278,32 @@ fn a_date_that_is_wrong_takes_no_place() {
         "2026-06-28T02:00:00Z",
         "2025-12-31T02:00:00Z",
     ];
-    // While the clock is ahead, and when it is right again.
+    // Check both while the clock is ahead and after it has been corrected.
     for newest in [&[(ahead, 201)][..], &[(now, 202), (ahead, 201)]] {
-        let newest = newest.iter().map(|(date, day)| taken(date, Some(day * DAY)));
+        let newest = newest.iter().map(|(date, day)| snapshot(date, Some(day * DAY)));
         let old = old
             .iter()
             .zip([200, 196, 17])
-            .map(|(date, day)| taken(date, Some(day * DAY)));
+            .map(|(date, day)| snapshot(date, Some(day * DAY)));
         let all: Vec<Taken> = newest.chain(old).collect();
-        let stay = plan(&all, &rules, &TimeZone::UTC)
+        let retained = plan(&all, &rules, &TimeZone::UTC)
             .into_iter()
             .map(|reasons| !reasons.is_empty());
         assert_eq!(
-            stay.skip(all.len() - 2).collect::<Vec<_>>(),
+            retained.skip(all.len() - 2).collect::<Vec<_>>(),
             [true, true],
             "{all:?}"
         );
     }
-    // One that is dated before those around it ends nothing either.
+    // A snapshot that is dated earlier than its neighbours does not end the `within` range either.
     let rules = Rules {
         within: Duration::from_secs(7 * 24 * 3600),
         ..Rules::default()
     };
     let all = [
-        taken(now, None),
-        taken("1970-01-01T00:00:00Z", None),
-        taken(old[0], None),
+        snapshot(now, None),
+        snapshot("1970-01-01T00:00:00Z", None),
+        snapshot(old[0], None),
     ];
     let reasons = plan(&all, &rules, &TimeZone::UTC);
     assert_eq!(reasons[2], [Reason::Within]);

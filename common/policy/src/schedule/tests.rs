@@ -1,4 +1,4 @@
-//! Schedules against a model that looks at every minute, and what people write.
+//! Tests schedules against a model that checks every minute, across clock changes, and on invalid input.
 
 use super::*;
 use crate::testing::Rng;
@@ -27,7 +27,7 @@ fn every_minute_that_fits_is_found_and_no_other() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
         let zone = TimeZone::get(ZONES[rng.below(3) as usize]).unwrap();
-        // Days on which no clock is changed: what happens then is tried below.
+        // Use days without a clock change. Other tests cover clock changes.
         let begin = at("2025-05-05T00:00:00Z") + rng.below(60) * DAY;
         let (minute, step) = (rng.below(60), 1 + rng.below(23));
         let weekday = rng.below(8);
@@ -39,7 +39,7 @@ fn every_minute_that_fits_is_found_and_no_other() {
         };
         let schedule = Schedule::parse(&text, zone.iana_name().unwrap(), begin).unwrap();
         let fields: Vec<&str> = text.split(' ').collect();
-        let fits = |field: &str, value: u64| match field.strip_prefix("*/") {
+        let field_matches = |field: &str, value: u64| match field.strip_prefix("*/") {
             Some(step) => value.is_multiple_of(step.parse().unwrap()),
             None => field == "*" || field.parse::<u64>().unwrap() == value,
         };
@@ -47,14 +47,14 @@ fn every_minute_that_fits_is_found_and_no_other() {
         let mut expected = Vec::new();
         let mut time = begin + MINUTE;
         while time <= until {
-            let here = zoned(time, &zone);
-            let weekday = here.weekday().to_sunday_zero_offset() as u64;
-            if fits(fields[0], here.minute() as u64)
-                && fits(fields[1], here.hour() as u64)
-                && fits(fields[2], here.day() as u64)
-                && (fits(fields[4], weekday) || (weekday == 0 && fields[4] == "7"))
+            let local = zoned(time, &zone);
+            let weekday = local.weekday().to_sunday_zero_offset() as u64;
+            if field_matches(fields[0], local.minute() as u64)
+                && field_matches(fields[1], local.hour() as u64)
+                && field_matches(fields[2], local.day() as u64)
+                && (field_matches(fields[4], weekday) || (weekday == 0 && fields[4] == "7"))
             {
-                expected.push(here.timestamp().to_string());
+                expected.push(local.timestamp().to_string());
             }
             time += MINUTE;
         }
@@ -105,21 +105,21 @@ fn runs_of_an_hour_that_the_clock_skips_or_repeats_take_place_once() {
             "2027-03-14T00:00Z",
             ["2027-03-14T05:00:00Z", "2027-03-14T17:30:00Z"],
         ),
-        // The hour before midnight is skipped: the run of Saturday begins on Sunday.
+        // The hour before midnight is skipped, so Saturday's run starts on Sunday.
         (
             "30 23 * * sat",
             "America/Nuuk",
             "2027-03-27T12:00Z",
             ["2027-03-28T01:00:00Z", "2027-04-04T00:30:00Z"],
         ),
-        // A whole day is.
+        // A whole day is skipped.
         (
             "0 1 * * *",
             "Pacific/Apia",
             "2011-12-29T12:00Z",
             ["2011-12-30T10:00:00Z", "2011-12-30T11:00:00Z"],
         ),
-        // What is due at any hour goes by the clock.
+        // Schedules with a wildcard hour follow the local time.
         (
             "0 * * * *",
             "Europe/Berlin",
@@ -160,7 +160,7 @@ fn one_run_makes_up_for_all_that_were_missed() {
         assert_eq!(due.planned, now - 5, "{text}");
         assert_eq!(u64::from(due.missed), 48 / hours - 1, "{text}");
         assert_eq!(schedule.due(due.planned, now), None, "{text}");
-        // After years off it is the newest all the same.
+        // After years of downtime, the newest scheduled run is still the one that is due.
         let now = begin + 900 * DAY;
         assert_eq!(schedule.due(begin, now).unwrap().planned, now, "{text}");
     }

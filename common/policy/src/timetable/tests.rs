@@ -1,4 +1,4 @@
-//! Timetables as they come: nights, weeks without power, hosts that fail, clocks that were wrong.
+//! Tests timetables with nightly runs, long outages, failed runs, windows and wrong clocks.
 
 use super::*;
 use crate::{Policy, testing::Rng};
@@ -25,7 +25,7 @@ fn a_night_comes_after_the_other() {
     let nightly = timetable(r#"{"schedule":"0 2 * * *"}"#);
     let run = nightly.next("a/b", &after(BEGIN), BEGIN + HOUR).unwrap();
     assert_eq!((run.planned, run.begins), (BEGIN + 2 * HOUR, BEGIN + 2 * HOUR));
-    // While its run is under way, or done, the next night counts.
+    // Once a run has started, the next run is on the following night.
     let run = nightly
         .next("a/b", &after(run.planned), BEGIN + 3 * HOUR)
         .unwrap();
@@ -47,7 +47,7 @@ fn what_was_missed_is_made_up_for_once_or_not_at_all() {
     let skips = timetable(r#"{"schedule":"0 2 * * *","missed":"skip"}"#);
     let run = skips.next("a/b", &after(BEGIN), now).unwrap();
     assert_eq!(run.begins, BEGIN + 10 * DAY + 2 * HOUR);
-    // A few minutes late is not missed.
+    // A run that is a few minutes late is not missed.
     let late = BEGIN + 2 * HOUR + 20 * MINUTE;
     assert!(skips.next("a/b", &after(BEGIN), late).unwrap().begins <= late);
 }
@@ -67,7 +67,7 @@ fn failed_runs_are_tried_again_until_the_next_one() {
     progress.failures += 1;
     let run = nightly.next("a/b", &progress, now).unwrap();
     assert_eq!((run.begins, run.is_retry), (BEGIN + DAY + 2 * HOUR, false));
-    // Every quarter of an hour there is a new one anyway.
+    // With a frequent schedule, the next scheduled run replaces the retry.
     let often = timetable(r#"{"schedule":"*/5 * * * *"}"#);
     assert!(!often.next("a/b", &progress, now).unwrap().is_retry);
 }
@@ -132,7 +132,7 @@ fn a_new_source_begins_in_its_own_minute_of_the_same_night() {
     let minute = nightly.next("web7/data", &after(BEGIN), BEGIN).unwrap().begins;
     assert!(minute > BEGIN + 2 * HOUR + MINUTE);
     for (now, begins) in [(minute - MINUTE, minute), (minute, minute + DAY)] {
-        // As when its policy is changed: what was planned before is over, what comes is not.
+        // This is the state after a policy change: earlier times are skipped and later ones remain.
         let run = nightly.next("web7/data", &after(now), now).unwrap();
         assert_eq!(run.begins, begins);
         assert_eq!(nightly.following("web7/data", &run, 1), [begins + DAY]);
@@ -153,7 +153,7 @@ fn sources_are_spread_and_keep_their_distance() {
     assert_eq!(begins("web7/data", run.planned), run.begins + DAY);
 }
 
-/// Who looks at the timetable every five minutes begins each planned run once, and nothing is overdue that went as planned.
+/// A scheduler that polls every five minutes starts each scheduled run exactly once, and no snapshot becomes overdue.
 #[test]
 fn who_follows_it_misses_nothing() {
     for seed in 0..12 {
@@ -166,7 +166,7 @@ fn who_follows_it_misses_nothing() {
             "0 0 1 * *",
         ][rng.below(5) as usize];
         let (spread, duration) = (rng.below(90), rng.below(10));
-        let all = timetable(&format!(r#"{{"schedule":"{schedule}","spread":"{spread}m"}}"#));
+        let table = timetable(&format!(r#"{{"schedule":"{schedule}","spread":"{spread}m"}}"#));
         let (mut progress, mut now) = (after(BEGIN), BEGIN);
         let (mut planned, mut overdue) = (Vec::new(), u64::MAX);
         while now < BEGIN + 9 * DAY {
@@ -174,15 +174,15 @@ fn who_follows_it_misses_nothing() {
                 now < overdue,
                 "seed {seed}: {schedule}, spread over {spread} min, is overdue"
             );
-            let run = all.next("a/b", &progress, now).unwrap();
+            let run = table.next("a/b", &progress, now).unwrap();
             if run.begins <= now {
                 planned.push(run.planned);
                 progress = after(run.planned);
-                overdue = all.overdue_at("a/b", now + duration * MINUTE).unwrap();
+                overdue = table.overdue_at("a/b", now + duration * MINUTE).unwrap();
             }
             now += 5 * MINUTE;
         }
-        let (schedule, offset) = (all.schedule.as_ref().unwrap(), all.offset("a/b"));
+        let (schedule, offset) = (table.schedule.as_ref().unwrap(), table.offset("a/b"));
         let mut expected = Vec::new();
         let mut time = schedule.next(BEGIN - offset);
         while let Some(next) = time.filter(|next| next + offset <= now - 5 * MINUTE) {
