@@ -40,10 +40,10 @@ pub enum Decision {
 }
 
 impl Run {
-    /// Applies a decision of the person `by`.
+    /// Applies a decision made by the person `by`.
     ///
     /// # Errors
-    /// Why the decision does not apply. The run may then be partly changed, and must be discarded.
+    /// The reason why the decision cannot be applied. The run may then be partly changed, and must be discarded.
     pub fn decide(&mut self, decision: &Decision, by: &str, at: UnixMillis) -> Result<(), String> {
         match decision {
             Decision::Stop { now, abandon } => self.request_stop(by, *now, *abandon, at),
@@ -159,11 +159,11 @@ impl Run {
     }
 
     fn approve(&mut self, name: Option<&str>, by: &str, at: UnixMillis) -> Result<(), String> {
-        let is_meant = |step: &StepRun| {
+        let is_selected = |step: &StepRun| {
             step.state == StepState::Waiting && name.is_none_or(|name| name == step.task.name)
         };
         let waiting: Vec<usize> = (0..self.steps.len())
-            .filter(|index| is_meant(&self.steps[*index]))
+            .filter(|index| is_selected(&self.steps[*index]))
             .collect();
         match waiting[..] {
             [] if name.is_some() => Err("that step is not waiting for approval".into()),

@@ -12,7 +12,7 @@ const GRACE_DEFAULT_MS: u64 = 24 * 3_600_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DrillSettings {
-    /// As in a policy. `@every` counts from the start of the previous drill.
+    /// A schedule in the same syntax as a policy's. `@every` counts from the start of the previous drill.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
     /// The schedule's time zone; UTC by default.
@@ -36,9 +36,9 @@ pub struct DrillSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DrillBackup {
-    /// Those that a recovery would use now.
+    /// The backups that a recovery would use now.
     Newest,
-    /// Those that a recovery to the time of a random older backup would use.
+    /// The backups that a recovery to the time of a random older backup would use.
     Random,
 }
 
@@ -77,7 +77,7 @@ impl DrillSettings {
         self.parse(since).ok()??.next(since)
     }
 
-    /// When a drill is overdue if none has finished that started after `since`.
+    /// Returns the deadline by which a drill that started after `since` must have finished.
     #[must_use]
     pub fn overdue_at(&self, since: UnixMillis) -> Option<UnixMillis> {
         let grace = self.grace.as_deref().and_then(millis).unwrap_or(GRACE_DEFAULT_MS);

@@ -6,19 +6,19 @@ use crate::{
 };
 use holdfast_core::{JobId, UnixMillis, count_of};
 
-/// How often an interrupted step that changes nothing is started automatically.
+/// Maximum number of automatic attempts of a repeatable step that is interrupted.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepOutcome {
-    /// With this result.
+    /// The step succeeded, with this result.
     Succeeded(String),
-    /// Before it could have any effect.
+    /// The attempt ended before it could have any effect.
     NotStarted(String),
-    /// With this error.
+    /// The step failed, with this error.
     Failed(String),
-    /// Without a known result.
+    /// The attempt ended without a known result.
     Interrupted(String),
 }
 
@@ -96,11 +96,11 @@ impl Run {
             StepOutcome::NotStarted(_) if is_stopping && !step.timed_out => {
                 (StepState::Pending, String::new())
             }
-            StepOutcome::Interrupted(why) if may_repeat => (StepState::Pending, why),
-            StepOutcome::Interrupted(why) if !is_repeatable => (StepState::Interrupted, why),
-            StepOutcome::NotStarted(why) | StepOutcome::Failed(why) | StepOutcome::Interrupted(why) => {
-                (StepState::Failed, why)
-            }
+            StepOutcome::Interrupted(reason) if may_repeat => (StepState::Pending, reason),
+            StepOutcome::Interrupted(reason) if !is_repeatable => (StepState::Interrupted, reason),
+            StepOutcome::NotStarted(reason)
+            | StepOutcome::Failed(reason)
+            | StepOutcome::Interrupted(reason) => (StepState::Failed, reason),
         };
         (step.state, step.finished_at) = (state, now.max(step.started_at));
         step.set_message(&message);
@@ -113,8 +113,9 @@ impl Run {
         }
     }
 
-    /// After a forced failover: the other site may have continued this run, so only a person may start a step that changes
-    /// a host. `in_progress` lists the steps that an agent is known to execute; their outcomes will tell.
+    /// Handles a forced failover. The other site may have continued this run, so only a person may start a step that
+    /// changes a host. `in_progress` lists the steps that an agent is known to be executing; they are left to report
+    /// their own outcomes.
     pub fn mark_diverged(&mut self, in_progress: &[usize], now: UnixMillis) {
         for index in 0..self.steps.len() {
             let step = &mut self.steps[index];
@@ -130,8 +131,8 @@ impl Run {
             if step.state == StepState::Pending {
                 step.started_at = now;
             }
-            let why = "a failover was forced, and the other site may have run this step";
-            self.finish_step(index, StepOutcome::Interrupted(why.into()), now);
+            let reason = "a failover was forced, and the other site may have run this step";
+            self.finish_step(index, StepOutcome::Interrupted(reason.into()), now);
         }
     }
 
@@ -142,6 +143,7 @@ impl Run {
         self.stop.as_ref().is_some_and(|stop| stop.now || is_harmless)
     }
 
+    /// Returns the steps of the current phase.
     pub(crate) fn current(&self) -> impl Iterator<Item = &StepRun> {
         self.steps.iter().filter(|step| step.phase == self.phase)
     }
@@ -175,7 +177,7 @@ impl Run {
             .current()
             .any(|step| step.state == StepState::Failed || step.timed_out);
         self.state = match (self.kind, self.stop.take()) {
-            // The steps that a stop interrupts say nothing about the backups, but an earlier failure does.
+            // Steps interrupted by a stop are no evidence against the backups, but an earlier failure is.
             (RunKind::Drill, Some(_)) if has_failed => RunState::Failed,
             (RunKind::Drill, Some(_)) => RunState::Abandoned,
             (_, Some(stop)) if stop.abandon => RunState::Abandoned,

@@ -12,17 +12,17 @@ use std::{
     ops::{Not, RangeInclusive},
 };
 
-/// Longest plan as JSON, in bytes. Every run holds a copy, and a request for approval shows it.
+/// Maximum size of a plan as JSON, in bytes. Every run holds a copy, and a request for approval shows it.
 pub const DOCUMENT_MAX: usize = 32 * 1024;
-/// Most steps of a plan, without undo steps.
+/// Maximum number of steps in a plan, not counting undo steps.
 const STEPS_MAX: usize = 100;
-/// Most steps in one `parallel` list: an agent runs 16 jobs at a time.
+/// Maximum number of steps in one `parallel` list, because an agent runs 16 jobs at a time.
 const PARALLEL_MAX: usize = 16;
-/// Most contacts, and most channels of one step.
+/// Maximum number of contacts, and of channels in one step.
 const LIST_MAX: usize = 20;
-/// Longest description, contact or message, in bytes.
+/// Maximum length of a description, contact or message, in bytes.
 const TEXT_MAX: usize = 1000;
-/// One second to 30 days.
+/// The valid range of durations: one second to 30 days.
 const DURATION_MS: RangeInclusive<u64> = 1000..=30 * 24 * 3_600_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ enum Kind {
     RecoveryPlan,
 }
 
-/// The steps that bring an application back, and the targets for doing so.
+/// The steps that recover an application, and the recovery objectives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecoveryPlan {
@@ -116,10 +116,10 @@ impl RecoveryPlan {
         Ok(plan)
     }
 
-    /// The form that the catalog stores.
+    /// Serialises the plan as the catalog stores it.
     ///
     /// # Errors
-    /// When the plan is too large.
+    /// If the plan is too large.
     pub fn to_json(&self) -> Result<String, String> {
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
         check_size(&text)?;
@@ -216,12 +216,12 @@ impl RecoveryPlan {
     fn flatten(&self) -> Result<Vec<Task>, String> {
         let mut tasks = Vec::new();
         for (stage, entry) in self.steps.iter().enumerate() {
-            let at = |why: String| format!("step {}: {why}", stage + 1);
-            for step in entry.members().map_err(at)? {
+            let with_step_number = |why: String| format!("step {}: {why}", stage + 1);
+            for step in entry.members().map_err(with_step_number)? {
                 let name = step
                     .name
                     .as_ref()
-                    .ok_or_else(|| at("`name` is required".into()))?;
+                    .ok_or_else(|| with_step_number("`name` is required".into()))?;
                 let task = step.task(name.to_string(), stage);
                 tasks.push(task.map_err(|why| format!("step {name}: {why}"))?);
             }

@@ -5,9 +5,9 @@ use holdfast_core::{JobId, Name, UnixMillis};
 use holdfast_policy::RecoveryPoint;
 use serde::{Deserialize, Serialize};
 
-/// Most findings of a run.
+/// Maximum number of findings in a run.
 const FINDINGS_MAX: usize = 64;
-/// Longest message of a step, or part of a finding, in characters.
+/// Maximum length of a step's message, or of one part of a finding, in characters.
 const MESSAGE_MAX: usize = 600;
 
 /// Identifies a run. The IDs of its jobs are derived from it.
@@ -130,7 +130,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// A finding of the controller, with bounded texts.
+    /// Creates a finding of the controller. Long texts are truncated.
     #[must_use]
     pub fn new(subject: &str, problem: &str, remedy: &str, is_blocking: bool) -> Self {
         Self {
@@ -167,13 +167,13 @@ pub struct StopRequest {
 /// One step of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepRun {
-    /// What it does.
+    /// The task that the step executes.
     pub task: Task,
-    /// The sequence that it belongs to.
+    /// The phase that the step belongs to.
     pub phase: Phase,
-    /// Its state.
+    /// The step's state.
     pub state: StepState,
-    /// How often it was started.
+    /// Number of attempts so far.
     pub attempts: u32,
     /// The start of the last attempt.
     pub started_at: UnixMillis,
@@ -183,7 +183,7 @@ pub struct StepRun {
     pub jobs: Vec<JobId>,
     /// For a restore, the recovery point of each job.
     pub points: Vec<RecoveryPoint>,
-    /// Its result or error.
+    /// The step's result or error.
     pub message: String,
     /// Some attempt may have had an effect.
     pub has_run: bool,
@@ -222,7 +222,7 @@ impl StepRun {
         }
     }
 
-    /// Replaces the message, and bounds its length.
+    /// Replaces the message, truncating it if necessary.
     pub fn set_message(&mut self, message: &str) {
         self.message = bounded(message);
     }
@@ -266,7 +266,7 @@ impl Measure {
 /// One execution of a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// Its ID.
+    /// The run's ID.
     pub id: RunId,
     /// The index of the catalog entry that started it, which orders a plan's runs.
     pub number: u64,
@@ -274,11 +274,11 @@ pub struct Run {
     pub revision: u64,
     /// The plan as it was when the run started.
     pub plan: RecoveryPlan,
-    /// Why it runs.
+    /// The purpose of the run.
     pub kind: RunKind,
-    /// Its state.
+    /// The run's state.
     pub state: RunState,
-    /// The sequence that is executed.
+    /// The current phase.
     pub phase: Phase,
     /// The time to recover to; `None` for the newest state.
     pub at: Option<UnixMillis>,
@@ -290,7 +290,7 @@ pub struct Run {
     pub person: String,
     /// When it started.
     pub started_at: UnixMillis,
-    /// When the plan's last step had succeeded.
+    /// When the plan's last step succeeded.
     pub recovered_at: UnixMillis,
     /// When it ended or stopped.
     pub finished_at: UnixMillis,
@@ -362,7 +362,8 @@ impl Run {
         }
     }
 
-    /// The largest loss of any restore or promotion. It is unknown if that of any of them is.
+    /// Returns the largest data loss of any restore or promotion. The measurement is unknown if any of their losses is
+    /// unknown.
     #[must_use]
     pub fn rpo(&self) -> Measure {
         let losses: Option<Vec<u64>> = self.data_steps().map(|step| step.loss_ms).collect();

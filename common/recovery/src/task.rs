@@ -1,4 +1,4 @@
-//! What a step does, and the flat form in which a run executes it.
+//! The operations that a step can perform, and the flattened tasks that a run executes.
 
 use holdfast_core::{Name, SourceRef};
 use holdfast_policy::RestoreStep;
@@ -97,11 +97,11 @@ pub struct Task {
     pub name: String,
     /// Stages run in ascending order, and the tasks of one stage run concurrently.
     pub stage: usize,
-    /// What it does.
+    /// The operation to perform.
     pub operation: Operation,
-    /// Bounds the wait for the agent, and then the work.
+    /// The timeout, applied first to waiting for the agent and then to the work itself.
     pub timeout_ms: u64,
-    /// Its failure does not stop the run.
+    /// Whether the run continues if this task fails.
     pub optional: bool,
     /// What `plan undo` does if this task has run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,7 +124,7 @@ impl Task {
 }
 
 impl Operation {
-    /// Its key in a plan.
+    /// Returns the operation's key in a plan document.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -166,13 +166,13 @@ impl Operation {
         )
     }
 
-    /// Whether it determines how much data is lost.
+    /// Whether the operation recovers data, and so determines how much is lost.
     #[must_use]
     pub fn recovers_data(&self) -> bool {
         matches!(self, Self::Restore(_) | Self::Promote(_))
     }
 
-    /// One line in the imperative.
+    /// Describes the operation in one imperative line.
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
@@ -209,11 +209,11 @@ fn describe_restore(target: &RestoreStep) -> String {
         .as_ref()
         .map(ToString::to_string)
         .unwrap_or_default();
-    let place = target.to.as_deref().or(target.into.as_ref().map(Name::as_str));
+    let destination = target.to.as_deref().or(target.into.as_ref().map(Name::as_str));
     format!(
         "{source} to {}:{}{}",
         target.agent.as_ref().map_or("", Name::as_str),
-        place.unwrap_or_default(),
+        destination.unwrap_or_default(),
         if target.in_place { " in place" } else { "" }
     )
 }

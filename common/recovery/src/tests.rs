@@ -1,4 +1,4 @@
-//! Validation of plans, and the transitions of runs.
+//! Tests of plan validation and of the state transitions of runs.
 
 use crate::*;
 use holdfast_core::JobId;
