@@ -1,25 +1,25 @@
-//! Which snapshot is meant: `SOURCE`, `SOURCE@latest`, `SOURCE@SNAPSHOT`, `SOURCE@TIME`.
+//! Parses snapshot addresses: `SOURCE`, `SOURCE@latest`, `SOURCE@SNAPSHOT` and `SOURCE@TIME`.
 
 use crate::error::{Result, invalid, lift_display};
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
 
-/// A source at some point.
+/// A source and a selector for one of its snapshots.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     /// The source.
     pub source: SourceRef,
-    /// The point.
+    /// The snapshot selector.
     pub at: At,
 }
 
-/// Which of a source's snapshots.
+/// Selects one of a source's snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum At {
-    /// The newest one that is fit to be used: see `latest.rs`.
+    /// The newest usable snapshot; `latest.rs` has the rules.
     Latest,
-    /// Exactly this one.
+    /// The snapshot with this ID.
     Snapshot(SnapshotId),
-    /// The newest that was finished by then.
+    /// The newest snapshot that had finished by this time.
     Time(UnixMillis),
 }
 
@@ -37,10 +37,10 @@ impl std::str::FromStr for Address {
     }
 }
 
-/// Reads what stands behind the `@`.
+/// Parses the part of an address after the `@`.
 ///
 /// # Errors
-/// `Invalid`, also for a time without a zone.
+/// `Invalid` if the text is malformed or is a time without a zone.
 pub fn parse_at(text: &str) -> Result<At> {
     if text == "latest" {
         return Ok(At::Latest);
@@ -82,10 +82,10 @@ pub fn parse_time(text: &str) -> Option<jiff::Timestamp> {
         .ok()
 }
 
-/// Reads a snapshot's id, alone or behind its source.
+/// Parses `SNAPSHOT` or `SOURCE@SNAPSHOT`, where `SNAPSHOT` is an ID.
 ///
 /// # Errors
-/// `Invalid` for anything else, also for other ways to name a snapshot.
+/// `Invalid` for any other text, including the other address forms.
 pub fn snapshot_id(text: &str) -> Result<(Option<SourceRef>, SnapshotId)> {
     if !text.contains('@') {
         let id = text.parse().map_err(|e| {

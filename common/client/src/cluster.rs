@@ -1,4 +1,4 @@
-//! The connection to the cluster, and questions that several commands ask.
+//! The connection to the cluster, and queries that several commands share.
 
 use crate::{
     Notice, Notices,
@@ -20,24 +20,24 @@ use holdfast_restore::latest::selection::{Measure, Rule};
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, future::Future, sync::Arc, time::Duration};
 
-/// Most pages of one list; a page has up to `limits::LIST_PAGE` rows.
+/// Maximum number of pages in one list; a page has up to `limits::LIST_PAGE` rows.
 const PAGES_MAX: usize = 10_000;
-/// How often a call is tried while the cluster is away.
+/// Maximum number of attempts for a call while the cluster is unavailable.
 const ATTEMPTS: u32 = 5;
-/// First pause between attempts; doubled each time.
+/// The first pause between attempts; it doubles after each one.
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub type Control = ControlServiceClient<Connection>;
 
-/// A connected admin.
+/// An administrator's or user's connection to the cluster.
 pub struct Cluster {
     pub context: Arc<Context>,
     pub connection: Connection,
-    /// Shared by all connections of this command; the one that answered last comes first.
+    /// The controllers' addresses, shared by all connections of this command. The one that answered last comes first.
     pub addresses: Addresses,
     /// Receives the warnings and notes of every operation.
     pub notices: Notices,
-    /// Snapshots that the user named by their ids. `None` if an ID is no statement of trust.
+    /// Snapshots that the user specified by ID. `None` if specifying an ID does not imply trust in the snapshot.
     named: Option<Mutex<BTreeSet<SnapshotId>>>,
 }
 
@@ -71,7 +71,7 @@ impl Cluster {
             notices,
             named: Some(Mutex::default()),
         };
-        // Every command learns the members' addresses. It reports other errors at its own first call.
+        // Refresh the members' addresses for every command. Other errors are reported by the command's first call.
         match cluster.members().await {
             Err(fault) if fault.kind == ErrorKind::NoQuorum => Err(fault),
             _ => Ok(cluster),
@@ -111,12 +111,12 @@ impl Cluster {
         Ok(answer.members)
     }
 
-    /// The operators' service.
+    /// A client for the control service.
     pub fn control(&self) -> Control {
         ControlServiceClient::new(self.connection.clone()).max_decoding_message_size(limits::MESSAGE_MAX)
     }
 
-    /// All snapshots, of one source or of every one, newest first.
+    /// Lists all snapshots of one source, or of all sources, newest first.
     pub async fn snapshots(
         &self,
         source: Option<&SourceRef>,
@@ -138,7 +138,7 @@ impl Cluster {
         rows_of(source, found)
     }
 
-    /// One snapshot by its id, deleted or not.
+    /// Looks up a snapshot by ID, even if it is deleted.
     pub async fn snapshot(&self, wanted: SnapshotId) -> Result<SnapshotRow> {
         let request = v1::ListSnapshotsRequest {
             source: None,
@@ -162,7 +162,7 @@ impl Cluster {
         Ok(found)
     }
 
-    /// The newest snapshots, of one source or of all, newest first, at most so many (0: a page).
+    /// Lists up to `limit` snapshots (0 means one page) of one source, or of all sources, newest first.
     pub async fn newest_snapshots(&self, source: Option<&SourceRef>, limit: u32) -> Result<Vec<SnapshotRow>> {
         let request = v1::ListSnapshotsRequest {
             source: source.map(wire_source),
@@ -176,14 +176,14 @@ impl Cluster {
         rows_of(source, answer.snapshots)
     }
 
-    /// The snapshot that an address means. What is to be known of the choice becomes a notice.
+    /// Resolves an address to a snapshot. Caveats about the choice are reported as notices.
     pub async fn resolve(&self, address: &Address) -> Result<SnapshotRow> {
         self.resolve_for(address, false).await
     }
 
-    /// The same for who needs to know everything that was there: `is_whole`.
-    pub async fn resolve_for(&self, address: &Address, is_whole: bool) -> Result<SnapshotRow> {
-        self.resolve_to(Purpose::Restore, address, is_whole).await
+    /// Like `resolve`. With `needs_complete`, `latest` and times select only complete snapshots.
+    pub async fn resolve_for(&self, address: &Address, needs_complete: bool) -> Result<SnapshotRow> {
+        self.resolve_to(Purpose::Restore, address, needs_complete).await
     }
 
     /// Like [`Self::resolve_for`], for any purpose.
@@ -191,7 +191,7 @@ impl Cluster {
         &self,
         purpose: Purpose,
         address: &Address,
-        is_whole: bool,
+        needs_complete: bool,
     ) -> Result<SnapshotRow> {
         if let At::Snapshot(wanted) = address.at {
             let found = self.snapshot(wanted).await?;
@@ -211,8 +211,8 @@ impl Cluster {
                 )
                 .with_hint(format!("holdfastctl snapshot undelete {wanted}")));
             }
-            if let Some(named) = &self.named {
-                named.lock().insert(wanted);
+            if let Some(explicit) = &self.named {
+                explicit.lock().insert(wanted);
             }
             if let Some(warning) = latest::warning(&found).filter(|_| purpose == Purpose::Restore) {
                 self.notices.once(Notice::Warning(warning));
@@ -224,32 +224,38 @@ impl Cluster {
             self.context
                 .note_head(&address.source.to_string(), newest.sequence, &self.notices)?;
         }
-        let Choice { snapshot, note } = self.choose(purpose, address, is_whole, &all).await?;
+        let Choice { snapshot, note } = self.choose(purpose, address, needs_complete, &all).await?;
         if let Some(note) = note {
             self.notices.once(Notice::Note(format!("using {note}")));
         }
         Ok(snapshot)
     }
 
-    /// The one of a source's snapshots, newest first, that counts as its latest at that time.
-    pub async fn latest(&self, address: &Address, is_whole: bool, all: &[SnapshotRow]) -> Result<Choice> {
-        self.choose(Purpose::Restore, address, is_whole, all).await
+    /// Chooses the latest usable snapshot for `address` among `all`, a source's snapshots sorted newest first.
+    pub async fn latest(
+        &self,
+        address: &Address,
+        needs_complete: bool,
+        all: &[SnapshotRow],
+    ) -> Result<Choice> {
+        self.choose(Purpose::Restore, address, needs_complete, all).await
     }
 
     async fn choose(
         &self,
         purpose: Purpose,
         address: &Address,
-        is_whole: bool,
+        needs_complete: bool,
         all: &[SnapshotRow],
     ) -> Result<Choice> {
         let choose = |measure| {
-            let rule = if is_whole {
+            let rule = if needs_complete {
                 Rule::complete(measure)
             } else {
                 Rule::interactive(measure)
             };
-            // A snapshot that has become much smaller is one to examine. Files are compared with the last complete state.
+            // A snapshot that has shrunk a lot is worth examining. Files, however, are compared with the last complete
+            // state.
             let rule = rule.accepting_loss(purpose == Purpose::Examine && measure != Measure::Files);
             latest::choose_by(&address.source, address.at, (rule, purpose), all)
         };
@@ -272,12 +278,12 @@ impl Cluster {
         })
     }
 
-    /// Whether a source is one of files.
+    /// Whether `source` is a file source.
     pub async fn has_files(&self, source: &SourceRef) -> Result<bool> {
         Ok(self.excludes(source).await?.is_some())
     }
 
-    /// What a source of files excludes; none for any other.
+    /// The exclude patterns of a file source; `None` for any other source.
     pub async fn excludes(&self, source: &SourceRef) -> Result<Option<Vec<String>>> {
         Ok(self
             .source(source)
@@ -296,11 +302,11 @@ impl Cluster {
         Ok(sources.into_iter().find(|found| found.r#ref == wanted))
     }
 
-    /// Whether the user named this very snapshot.
+    /// Whether the user specified this snapshot by its ID.
     pub fn is_named(&self, snapshot: SnapshotId) -> bool {
         self.named
             .as_ref()
-            .is_some_and(|named| named.lock().contains(&snapshot))
+            .is_some_and(|explicit| explicit.lock().contains(&snapshot))
     }
 
     /// A vault's keys for reading. If the current epoch is not available, the keyring's older keys are returned with a warning.
@@ -334,8 +340,8 @@ impl Cluster {
     }
 }
 
-/// Reads the answer to a question for a source's snapshots, or for all. A controller that was taken over may answer with others, and
-/// what follows would take them for what was asked for.
+/// Converts a snapshot list, and checks that it contains only snapshots of the requested source. A compromised
+/// controller could return others, which callers would mistake for the requested ones.
 fn rows_of(source: Option<&SourceRef>, found: Vec<v1::Snapshot>) -> Result<Vec<SnapshotRow>> {
     let rows: Vec<SnapshotRow> = found
         .into_iter()
@@ -348,11 +354,11 @@ fn rows_of(source: Option<&SourceRef>, found: Vec<v1::Snapshot>) -> Result<Vec<S
     }
 }
 
-fn not_asked_for(found: &SnapshotRow, asked: &str) -> Fault {
+fn not_asked_for(found: &SnapshotRow, requested: &str) -> Fault {
     fault(
         ErrorKind::Corrupt,
         format!(
-            "requested {asked}, but the controller returned snapshot {} of {}",
+            "requested {requested}, but the controller returned snapshot {} of {}",
             found.id, found.source
         ),
     )
@@ -367,7 +373,7 @@ fn no_snapshot(wanted: &str) -> Fault {
         .with_hint("holdfastctl get snapshots")
 }
 
-/// Fetches a list to its end.
+/// Fetches all pages of a list.
 pub async fn pages<T, F, R>(mut page: F) -> Result<Vec<T>>
 where
     F: FnMut(String) -> R,
@@ -389,7 +395,7 @@ where
     ))
 }
 
-/// Repeats a call while the cluster is away for a moment. The call must carry the same request id each time.
+/// Retries a call while the cluster is briefly unavailable. The call must carry the same request ID each time.
 pub async fn retry<T, E: Into<Fault>, F, R>(mut call: F) -> Result<T>
 where
     F: FnMut() -> R,
@@ -410,7 +416,7 @@ where
     Err(fault(ErrorKind::Internal, "the request was never sent"))
 }
 
-/// A fresh request id in wire form.
+/// A new request ID in wire form.
 pub fn request_id() -> Bytes {
     bytes_of(RequestId::generate().as_bytes())
 }
@@ -428,12 +434,12 @@ pub fn wire_source(source: &SourceRef) -> v1::SourceRef {
     }
 }
 
-/// A job's id from an answer.
+/// Parses the job ID in a response.
 pub fn job_id(raw: &[u8]) -> Result<holdfast_core::JobId> {
     id(raw)
 }
 
-/// Once for each command.
+/// Warns, once per command, if secondary stores hold backups that the catalog lacks.
 fn warn_stores_ahead(answer: &v1::ListSnapshotsResponse, notices: &Notices) {
     if !answer.stores_ahead.is_empty() {
         let stores = answer.stores_ahead.join(", ");

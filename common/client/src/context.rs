@@ -1,4 +1,5 @@
-//! The admin's context: who we are, which cluster, whom we trust. In `$HOLDFAST_CONFIG_DIR`, readable by us alone.
+//! The administrator's context: their identity, the cluster's addresses and the trusted keys. It is stored in
+//! `$HOLDFAST_CONFIG_DIR` and is readable only by its owner.
 
 use crate::{
     Notices,
@@ -37,10 +38,10 @@ const HEADS: &str = "heads.json";
 const FILE_MAX: usize = 64 * 1024;
 const HEADS_MAX: usize = 16 * 1024 * 1024;
 const VERSION: u32 = 1;
-/// Most addresses of controllers that are remembered.
+/// Maximum number of controller addresses that are stored.
 const ADDRESSES_KEPT: usize = 16;
 
-/// Everything in the directory, loaded.
+/// The loaded content of a context directory.
 pub struct Context {
     pub dir: PathBuf,
     pub cluster: ClusterId,
@@ -65,17 +66,17 @@ struct ContextFile {
     admin_public_keys: Vec<String>,
 }
 
-/// Names the directory instead of `--config-dir`.
+/// The environment variable that can replace `--config-dir`.
 const DIRECTORY: &str = "HOLDFAST_CONFIG_DIR";
 
-/// The directory that is meant, existing or not.
+/// The context directory to use, which need not exist: `given`, or else the default.
 pub fn directory(given: Option<PathBuf>) -> Result<PathBuf> {
     match given {
         Some(dir) if !dir.as_os_str().is_empty() => return Ok(dir),
         Some(_) if std::env::var_os(DIRECTORY).is_none_or(|dir| !dir.is_empty()) => {
             return Err(invalid("--config-dir is empty").with_hint("omit it to use ~/.config/holdfast"));
         }
-        // A variable that is set and empty says nothing, as everywhere.
+        // As elsewhere, an empty environment variable counts as unset.
         _ => {}
     }
     let base = std::env::var_os("XDG_CONFIG_HOME")
@@ -95,7 +96,7 @@ impl Context {
         dir.join(CONTEXT).exists()
     }
 
-    /// Whether this is the context of a user. Its signing and sealing keys are placeholders that nobody trusts.
+    /// Whether this is the context of a user. Its signing and sealing keys are untrusted placeholders.
     pub fn is_user(&self) -> bool {
         self.tls.identity().role == Role::User
     }
@@ -116,7 +117,7 @@ impl Context {
         })
     }
 
-    /// Writes everything.
+    /// Writes all files of the context.
     pub fn save(&self) -> Result<()> {
         durable::create_private_dir(&self.dir).map_err(lift)?;
         durable::create_private_dir(&self.keyring_dir()).map_err(lift)?;
@@ -137,7 +138,7 @@ impl Context {
             pem::encode_key(&self.signing.to_pkcs8().map_err(lift)?).as_bytes(),
         )?;
         write(SEALING, self.sealing.to_text().as_bytes())?;
-        // Last: a directory with this file is whole.
+        // Write this file last, because its presence marks the directory as complete.
         self.save_file(self.addresses.clone())
     }
 
@@ -154,20 +155,20 @@ impl Context {
         durable::write(&self.dir.join(CONTEXT), text.as_bytes(), durable::PRIVATE_FILE).map_err(lift)
     }
 
-    /// Remembers where the controllers say that they are or will be, before the addresses that are known. A context that cannot be
-    /// written goes on with what it has.
-    pub fn learn_addresses(&self, told: &[String], notices: &Notices) {
-        if let Some(addresses) = merged(told, &self.addresses, ADDRESSES_KEPT)
-            && !told.is_empty()
+    /// Stores the current and future addresses that the controllers reported, ahead of the known ones. If the context
+    /// cannot be written, this only warns and the old addresses stay in use.
+    pub fn learn_addresses(&self, reported: &[String], notices: &Notices) {
+        if let Some(addresses) = merged(reported, &self.addresses, ADDRESSES_KEPT)
+            && !reported.is_empty()
             && let Err(error) = self.save_file(addresses)
         {
             notices.warn(format!("cannot save the controllers' new addresses: {error}"));
         }
     }
 
-    /// Reads everything.
+    /// Loads the context in `dir`.
     pub fn load(dir: PathBuf) -> Result<Self> {
-        // An error is no answer: what cannot be looked at may well be there.
+        // An error from `try_exists` does not mean that the file is absent.
         if let Ok(false) = dir.join(CONTEXT).try_exists() {
             return Err(fault(
                 ErrorKind::NotFound,
@@ -246,8 +247,8 @@ impl Context {
         self.dir.join(KEYRING)
     }
 
-    /// Compares a snapshot's sequence with the highest one seen of its source, and remembers it. An older newest
-    /// snapshot than before means that someone took some away, or shows us an old state.
+    /// Compares the sequence number of a source's newest snapshot with the highest one seen so far, and records it. A
+    /// lower number causes a warning: snapshots were deleted, or the cluster reports an outdated state.
     pub fn note_head(&self, source: &str, newest: u64, notices: &Notices) -> Result<()> {
         // Concurrent requests of one process must not overwrite each other's records.
         static UPDATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
@@ -276,7 +277,7 @@ impl Context {
     }
 }
 
-/// Refuses secrets that others can read, as ssh does: they may be known already.
+/// Refuses a secret file that other users can access, as ssh does, because the secret may have leaked.
 pub fn check_private(path: &Path) -> Result<()> {
     let mode = fs::metadata(path)
         .map_err(io(format!("check the permissions of {}", path.display())))?

@@ -1,4 +1,4 @@
-//! Snapshots opened for reading, with the admin's keys.
+//! Opens snapshots for reading, with the administrator's keys.
 
 use crate::{
     address::Address,
@@ -11,10 +11,11 @@ use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
 use holdfast_restore::{GrpcSource, Snapshot};
 use std::sync::Arc;
 
-/// Connections of one transfer: more than one, because each has one lock; not many, since the disk is the limit.
+/// Number of connections per transfer. Each connection has a single lock, so several are faster; a few suffice, because
+/// the disk is the bottleneck.
 const CONNECTIONS: usize = 4;
 
-/// Opens the snapshot that an address means.
+/// Resolves an address and opens its snapshot.
 pub async fn open_address(cluster: &Cluster, address: &Address) -> Result<Snapshot> {
     let row = cluster.resolve(address).await?;
     Opener::new(cluster).await?.open(&row).await
@@ -62,7 +63,7 @@ impl<'c> Opener<'c> {
         }
     }
 
-    /// Opens a page of a source's journal, and makes sure that it is that page.
+    /// Opens a page of a source's journal, and verifies that the root is that of the requested page.
     pub async fn page(&self, source: &SourceRef, vault: VaultId, page: SnapshotId) -> Result<Snapshot> {
         let keys = self.keys(vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), page)
@@ -83,8 +84,8 @@ impl<'c> Opener<'c> {
         }
     }
 
-    /// Opens one snapshot, and makes sure that it is the one that was asked for: a controller could hand out the
-    /// genuine root of another.
+    /// Opens a snapshot, and verifies that it is the requested one: a controller could return the genuine root of
+    /// another snapshot.
     pub async fn open(&self, row: &SnapshotRow) -> Result<Snapshot> {
         let keys = self.keys(row.vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), row.id)

@@ -1,12 +1,13 @@
-//! How errors end: one line that says what failed and why, one that says what helps in that very case, and an exit code.
+//! Constructors for `Fault`, which is reported as a line with the failure and its cause, a line with a specific hint,
+//! and an exit code.
 //!
-//! There is no advice for all errors of a kind: a full disk is another one for a store than for the target of a restore. Who makes an
-//! error knows what helps, and says so with `with_hint`, or in `HasKind::hint` of its type.
+//! There are no generic hints per error kind: a full store needs a different remedy than a full restore target. The
+//! code that creates an error knows the remedy, and supplies it through `with_hint` or `HasKind::hint`.
 
 use holdfast_core::{ErrorKind, HasKind};
 use holdfast_net::Fault;
 
-/// Result of everything here.
+/// The result type of this crate.
 pub type Result<T, E = Fault> = std::result::Result<T, E>;
 
 /// A fault of the given kind.
@@ -14,12 +15,12 @@ pub fn fault(kind: ErrorKind, message: impl Into<String>) -> Fault {
     Fault::new(kind, message)
 }
 
-/// The caller wrote something that makes no sense.
+/// A fault for invalid input from the caller.
 pub fn invalid(message: impl Into<String>) -> Fault {
     fault(ErrorKind::Invalid, message)
 }
 
-/// Takes over an error of another crate: its kind, its text and what it says to do.
+/// Converts another crate's error, keeping its kind, message and hint.
 pub fn lift<E: HasKind>(error: E) -> Fault {
     Fault {
         kind: error.kind(),
@@ -29,13 +30,13 @@ pub fn lift<E: HasKind>(error: E) -> Fault {
     }
 }
 
-/// Takes over an operating system error.
-pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Fault {
-    let what = what.into();
-    move |error| Fault::new(ErrorKind::of_io(&error), format!("{what}: {error}"))
+/// Returns a converter for I/O errors that prefixes the message with `action`.
+pub fn io(action: impl Into<String>) -> impl FnOnce(std::io::Error) -> Fault {
+    let action = action.into();
+    move |error| Fault::new(ErrorKind::of_io(&error), format!("{action}: {error}"))
 }
 
-/// Takes over an error that says that the caller wrote something wrong.
+/// Converts any error into an `Invalid` fault.
 pub fn lift_display<E: std::fmt::Display>(error: E) -> Fault {
     invalid(error.to_string())
 }

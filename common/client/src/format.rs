@@ -1,14 +1,15 @@
-//! Text forms of times, sizes and paths.
+//! Formats times, sizes and paths as text.
 
 pub use holdfast_core::{count_of, format_size as bytes};
 use holdfast_restore::shown;
 
-/// A path's bytes, for programs, where its text is not exactly them: it is not UTF-8, or control characters are escaped in it.
+/// The path in hex, for programs, if its displayed form differs from its bytes: it is not UTF-8, or has escaped control
+/// characters.
 pub fn path_hex(path: &[u8]) -> Option<String> {
     (shown(path).as_bytes() != path).then(|| hex::encode(path))
 }
 
-/// A catalog time as text, `None` for never.
+/// Formats a catalog time with milliseconds; `None` for 0, which means never.
 pub fn time(millis: u64) -> Option<String> {
     let millis = i64::try_from(millis).ok().filter(|millis| *millis != 0)?;
     jiff::Timestamp::from_millisecond(millis)
@@ -16,7 +17,7 @@ pub fn time(millis: u64) -> Option<String> {
         .map(|time| format!("{time:.3}"))
 }
 
-/// A time for a table: to the second, `-` for never.
+/// Formats a time for a table, to the second; `-` for 0, which means never.
 pub fn short_time(millis: u64) -> String {
     let millis = i64::try_from(millis).ok().filter(|millis| *millis != 0);
     millis

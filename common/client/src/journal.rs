@@ -10,18 +10,18 @@ use holdfast_proto::v1;
 use holdfast_restore::postgres::Generation;
 use parking_lot::Mutex;
 
-/// A source's journal.
+/// The listing of a source's journal.
 pub struct Journal {
-    /// Every file.
+    /// All files in the journal.
     pub files: Vec<JournalFileRow>,
-    /// Agents whose spools may hold more, asked before the files were listed.
+    /// The spool records of agents that may hold more WAL. They are queried before the files are listed.
     pub tails: Vec<TailRow>,
-    /// First and last name of what the policy deleted.
+    /// The first and last name of each range that retention deleted.
     pub deleted: Vec<(String, String)>,
 }
 
 impl Journal {
-    /// Where WAL may wait that is not listed, in words.
+    /// Describes the spools that may hold WAL missing from this listing, if any.
     pub fn open_tail(&self) -> Option<String> {
         let open = self.tails.iter().filter(|tail| tail.open);
         let texts: Vec<String> = open
@@ -31,7 +31,7 @@ impl Journal {
     }
 }
 
-/// What the controllers say of a source's journals, without their files.
+/// Fetches the summary of a source's journal generations, without their files.
 pub async fn journal_summary(cluster: &Cluster, source: &SourceRef) -> Result<v1::ListJournalResponse> {
     let request = v1::ListJournalRequest {
         source: Some(wire_source(source)),
@@ -45,7 +45,7 @@ pub async fn journal_summary(cluster: &Cluster, source: &SourceRef) -> Result<v1
     )
 }
 
-/// One generation of a source's journal, all of it; the current one unless named.
+/// Lists one generation of a source's journal completely; by default the current one.
 pub async fn journal(
     cluster: &Cluster,
     source: &SourceRef,

@@ -1,4 +1,5 @@
-//! The admin's keyring: vaults' keys as files, with their names beside them, and how one that is missing is got from its key object.
+//! The administrator's keyring: per vault, a key file and a note with the vault's name. Missing keys are obtained from
+//! the vault's key object.
 
 use crate::{
     context::{Context, check_private},
@@ -20,22 +21,22 @@ use std::{
 };
 use zeroize::Zeroizing;
 
-/// Largest encoded keys: thousands of generations.
+/// Maximum size of a key file; enough for thousands of key epochs.
 const KEYS_MAX: usize = 1024 * 1024;
-/// Ending of the files that say what is known of a vault.
+/// Extension of the files that hold a `VaultNote`.
 const NOTE: &str = "json";
 
-/// What is known of a vault on this machine, whatever controllers say.
+/// This machine's own record of a vault, independent of what the controllers report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VaultNote {
-    /// Its name.
+    /// The vault's name.
     pub name: Name,
-    /// Agents that were invited to it from here.
+    /// The agents that were invited to the vault from this machine.
     #[serde(default)]
     pub agents: BTreeSet<Name>,
 }
 
-/// The same of all vaults.
+/// The notes of all vaults.
 pub type VaultNotes = BTreeMap<VaultId, VaultNote>;
 
 impl Context {
@@ -43,7 +44,7 @@ impl Context {
         self.keyring_dir().join(format!("{vault}.key"))
     }
 
-    /// A vault's keys from the keyring, if they are there.
+    /// Loads a vault's keys from the keyring, if present.
     pub fn keys(&self, vault: VaultId) -> Result<Option<VaultKeys>> {
         let path = self.key_file(vault);
         if !path.exists() {
@@ -54,7 +55,7 @@ impl Context {
         decode(&bytes, vault).map(Some)
     }
 
-    /// What is known of vaults here. Of those that were last used with an earlier version nothing is.
+    /// Loads all vault notes. A vault that was last used with an earlier version has none.
     pub fn vault_notes(&self) -> Result<VaultNotes> {
         let dir = self.keyring_dir();
         let listing = || io(format!("list {}", dir.display()));
@@ -62,7 +63,8 @@ impl Context {
         for entry in fs::read_dir(&dir).map_err(listing())? {
             let path = entry.map_err(listing())?.path();
             let vault = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
-            let (Some(vault), true) = (vault, path.extension().is_some_and(|ending| ending == NOTE)) else {
+            let (Some(vault), true) = (vault, path.extension().is_some_and(|extension| extension == NOTE))
+            else {
                 continue;
             };
             let note = serde_json::from_slice(&durable::read(&path, KEYS_MAX).map_err(lift)?)
@@ -72,7 +74,8 @@ impl Context {
         Ok(notes)
     }
 
-    /// Remembers a vault's name, and that an agent was invited to it; then no other vault is that agent's.
+    /// Records a vault's name and, optionally, that `agent` was invited to it. The agent is removed from the notes of
+    /// other vaults.
     pub fn note_vault(&self, vault: VaultId, name: &Name, agent: Option<&Name>) -> Result<()> {
         let mut notes = self.vault_notes()?;
         let before = notes.clone();
@@ -100,13 +103,13 @@ impl Context {
         Ok(())
     }
 
-    /// Whether an agent was invited to that vault from here.
+    /// Whether `agent` was invited to `vault` from this machine.
     pub fn has_invited(&self, vault: VaultId, agent: &Name) -> Result<bool> {
         let notes = self.vault_notes()?;
         Ok(notes.get(&vault).is_some_and(|note| note.agents.contains(agent)))
     }
 
-    /// The newest keys of a vault that an admin signed, and the name that was signed with them.
+    /// The vault's newest key object that a trusted administrator signed, with its header and the signed vault name.
     pub fn newest_keys<'a>(&self, vault: &'a VaultRow) -> Option<(SealedHeader, Option<Name>, &'a [u8])> {
         sealed::newest_keys(&vault.key_objects, &self.admin_public_keys, vault.id)
     }
@@ -114,8 +117,8 @@ impl Context {
     /// Puts keys into the keyring, unless it already has them or a later epoch. An existing key is never discarded.
     pub fn keep_keys(&self, keys: &VaultKeys) -> Result<()> {
         match self.keys(keys.vault()) {
-            Ok(Some(kept)) if kept.extends(keys) => return Ok(()),
-            Ok(Some(kept)) if !keys.extends(&kept) => {
+            Ok(Some(stored)) if stored.extends(keys) => return Ok(()),
+            Ok(Some(stored)) if !keys.extends(&stored) => {
                 let file = self.key_file(keys.vault());
                 let text = format!(
                     "the keys in {} conflict with the vault's other keys",
@@ -139,13 +142,13 @@ impl Context {
     pub fn current_keys(&self, vault: &VaultRow) -> Result<VaultKeys> {
         let epoch = vault.epoch();
         let is_current = |keys: &VaultKeys| keys.current_epoch() >= epoch;
-        let kept = match self.keys(vault.id)? {
+        let stored = match self.keys(vault.id)? {
             Some(keys) if is_current(&keys) => return Ok(keys),
-            kept => kept,
+            stored => stored,
         };
         match self.open_keys(vault) {
             Ok(keys) if is_current(&keys) => Ok(keys),
-            Err(fault) if kept.is_none() || fault.kind != ErrorKind::Denied => Err(fault),
+            Err(fault) if stored.is_none() || fault.kind != ErrorKind::Denied => Err(fault),
             _ => {
                 let text = format!(
                     "this context does not have key epoch {epoch} of vault {}",
@@ -189,7 +192,7 @@ impl Context {
         }
     }
 
-    /// Opens a vault's newest key object, and keeps what is inside.
+    /// Decrypts a vault's newest key object, and stores the keys in the keyring.
     pub fn open_keys(&self, vault: &VaultRow) -> Result<VaultKeys> {
         if self.is_user() {
             let text = format!(
@@ -205,7 +208,7 @@ impl Context {
             self.check_signer(vault)?;
         }
         self.open_keys_with(&self.sealing, vault).map_err(|fault| {
-            // Another administrator encrypted them, to the recovery kit and to themselves.
+            // Another administrator encrypted the keys, only to the recovery kit and to their own key.
             if fault.kind == ErrorKind::Denied && fault.hint.is_none() {
                 let message = format!("cannot open the keys of vault {}: {}", vault.name, fault.message);
                 Fault { message, ..fault }.with_hint(self.key_remedy())
@@ -215,10 +218,10 @@ impl Context {
         })
     }
 
-    /// The same with another key that they are sealed to.
+    /// Like `open_keys`, but decrypts with `key`.
     pub fn open_keys_with(&self, key: &SealingKey, vault: &VaultRow) -> Result<VaultKeys> {
         let trusted = &self.admin_public_keys;
-        // Where none is genuine, opening the first says why.
+        // If no object is authentic, opening the first one produces the error that explains why.
         let object = self.newest_keys(vault).map(|(.., object)| object);
         let (object, vault) = (object.unwrap_or(&vault.key_object), vault.id);
         let (_, bytes) = sealed::open(object, key, trusted, vault, SealedKind::VaultKeys).map_err(lift)?;
@@ -227,7 +230,8 @@ impl Context {
         Ok(keys)
     }
 
-    /// Refuses users: the recovery kit would not trust keys that they signed, and could not restore from that vault.
+    /// Fails for a user: the recovery kit would not trust keys that a user signed, and could not restore from that
+    /// vault.
     pub fn check_can_sign(&self, vault: &Name) -> Result<()> {
         if !self.is_user() {
             return Ok(());
@@ -240,7 +244,7 @@ impl Context {
             .with_hint("use an existing vault, or run this command as the administrator that `init` created"))
     }
 
-    /// A vault's key object: sealed to the recovery recipient and to us, signed by us.
+    /// Creates a vault's key object, sealed to the recovery recipient and to this context, and signed by this context.
     pub fn seal_keys(&self, keys: &VaultKeys, name: &Name, number: u32) -> Result<Vec<u8>> {
         self.check_can_sign(name)?;
         let recipients = [self.recovery_recipient.clone(), self.sealing.recipient()];
@@ -254,7 +258,7 @@ impl Context {
     }
 }
 
-/// Reads a vault's keys, and makes sure that they are that vault's.
+/// Decodes keys, and checks that they belong to `vault`.
 pub fn decode(bytes: &[u8], vault: VaultId) -> Result<VaultKeys> {
     let keys =
         VaultKeys::decode(bytes).map_err(|e| fault(ErrorKind::Corrupt, format!("read vault keys: {e}")))?;
@@ -296,7 +300,7 @@ mod tests {
         let vault = keys.vault();
         assert!(context.keys(vault).unwrap().is_none());
         let object = context.seal_keys(&keys, &"web".parse().unwrap(), 2).unwrap();
-        // Neither one of another vault nor any bytes hide it.
+        // Neither another vault's object nor garbage may hide the valid object.
         let other = VaultKeys::generate(VaultId::generate()).unwrap();
         let other = context.seal_keys(&other, &"web".parse().unwrap(), 3).unwrap();
         let vaults = row(vault, vec![object.clone(), other.clone(), b"anything".to_vec()]);

@@ -1,4 +1,4 @@
-//! Which snapshot is meant where none is named, and what is to be said of that.
+//! Selects a snapshot when the user specifies no ID, and explains the choice.
 
 use crate::{
     Notice, Notices,
@@ -17,14 +17,14 @@ use holdfast_restore::latest::{
 #[derive(Debug)]
 pub struct Choice {
     pub snapshot: SnapshotRow,
-    /// The same in words, where people should know something before they rely on it: behind "taking …".
+    /// Caveats that the user should know before relying on the snapshot, worded to follow "using …".
     pub note: Option<String>,
 }
 
 /// Why a snapshot is selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// To get its data back.
+    /// To restore its data.
     Restore,
     /// To test or compare it. A failed test restore or an anomaly is a reason to do that, not to skip the snapshot.
     Examine,
@@ -48,13 +48,13 @@ pub(crate) fn choose_by(
         At::Snapshot(id) => row.id == id,
     };
     let visible = || all.iter().filter(|row| row.state == "visible");
-    let fitting: Vec<&SnapshotRow> = visible().filter(|row| is_in_time(row)).collect();
-    let candidates: Vec<Candidate> = fitting.iter().map(|row| candidate(row, purpose)).collect();
+    let eligible: Vec<&SnapshotRow> = visible().filter(|row| is_in_time(row)).collect();
+    let candidates: Vec<Candidate> = eligible.iter().map(|row| candidate(row, purpose)).collect();
     let selection = select(&candidates, rule);
     if let Some(index) = selection.chosen {
         return Ok(Choice {
-            snapshot: fitting[index].clone(),
-            note: note(&fitting, index, &selection, rule),
+            snapshot: eligible[index].clone(),
+            note: note(&eligible, index, &selection, rule),
         });
     }
     Err(match visible().next() {
@@ -122,7 +122,7 @@ pub(crate) fn bases(
     usable.cloned().collect()
 }
 
-/// The warning about a snapshot that the user has named, if a selection would avoid it.
+/// A warning about a snapshot that the user specified by ID, if automatic selection would have avoided it.
 pub(crate) fn warning(row: &SnapshotRow) -> Option<String> {
     let selection = select(
         &[candidate(row, Purpose::Restore)],
@@ -158,6 +158,7 @@ fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
     }
 }
 
+/// Describes the chosen snapshot's flaws and why a newer one was skipped; `None` if there is nothing to report.
 fn note(rows: &[&SnapshotRow], index: usize, selection: &Selection, rule: Rule) -> Option<String> {
     let chosen = rows[index];
     let stats = |row: &SnapshotRow| row.stats.clone().unwrap_or_default();
@@ -172,21 +173,21 @@ fn note(rows: &[&SnapshotRow], index: usize, selection: &Selection, rule: Rule) 
     let doubts = doubts.reduce(|all, next| format!("{all}, and {next}"));
     let skipped = selection.reasons().next().map(|(newest, flaw)| {
         let newest = rows[newest];
-        let (has, had) = (stats(newest).files, stats(chosen).files);
+        let (newest_files, chosen_files) = (stats(newest).files, stats(chosen).files);
         // The agent marks a snapshot as partial if a root has lost most of its files.
-        let lacks_files = flaw == Flaw::Shrunk || (flaw == Flaw::Partial && has < had / 2);
-        let why = if lacks_files && rule.measure == Measure::Files {
+        let lacks_files = flaw == Flaw::Shrunk || (flaw == Flaw::Partial && newest_files < chosen_files / 2);
+        let reason = if lacks_files && rule.measure == Measure::Files {
             format!(
-                "has only {} compared with {had} in this one, which suggests an unmounted disk",
-                count_of(has, "file")
+                "has only {} compared with {chosen_files} in this one, which suggests an unmounted disk",
+                count_of(newest_files, "file")
             )
         } else {
             flaw.describe().into()
         };
         match flaw {
-            Flaw::DamagedRoot => format!(": the newest snapshot, {}, {why}", newest.id),
+            Flaw::DamagedRoot => format!(": the newest snapshot, {}, {reason}", newest.id),
             _ => format!(
-                ": the newest snapshot {why}; to use it anyway, specify {}@{}",
+                ": the newest snapshot {reason}; to use it anyway, specify {}@{}",
                 newest.source, newest.id
             ),
         }
@@ -226,14 +227,14 @@ mod tests {
             let Choice { snapshot, note } = choose(&source, at, wanted, all)?;
             Ok::<_, holdfast_net::Fault>((snapshot.sequence, note.unwrap_or_default()))
         };
-        let (taken, note) = choose(At::Latest, Wanted::Files, &all).unwrap();
-        assert!(taken == 4 && note.contains("partial"), "{taken} {note}");
+        let (sequence, note) = choose(At::Latest, Wanted::Files, &all).unwrap();
+        assert!(sequence == 4 && note.contains("partial"), "{sequence} {note}");
         for wanted in [Wanted::Cluster, Wanted::WholeFiles] {
-            let (taken, note) = choose(At::Latest, wanted, &all).unwrap();
+            let (sequence, note) = choose(At::Latest, wanted, &all).unwrap();
             let newest = format!("{source}@{}", all[0].id);
             assert!(
-                taken == 2 && note.contains("partial") && note.ends_with(&newest),
-                "{taken} {note}"
+                sequence == 2 && note.contains("partial") && note.ends_with(&newest),
+                "{sequence} {note}"
             );
         }
         let at = |time| choose(At::Time(time), Wanted::Files, &all);
@@ -257,7 +258,7 @@ mod tests {
         (all[0].partial, all[0].anomaly) = (true, None);
 
         all[0].stats = files(0);
-        let (taken, note) = choose(At::Latest, Wanted::Files, &all).unwrap();
-        assert!(taken == 2 && note.contains("0 files"), "{taken} {note}");
+        let (sequence, note) = choose(At::Latest, Wanted::Files, &all).unwrap();
+        assert!(sequence == 2 && note.contains("0 files"), "{sequence} {note}");
     }
 }

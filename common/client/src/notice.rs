@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use std::fmt;
 
-/// Most distinct notices that are recorded. Later ones still reach the listener.
+/// Maximum number of distinct notices that are recorded. Later ones still reach the listener.
 const RECORDED_MAX: usize = 256;
 
 /// Information that the user needs although the operation continues.
@@ -34,7 +34,7 @@ pub struct Notices {
 }
 
 impl Notices {
-    /// Creates a record with a listener.
+    /// Creates an empty recorder with a listener.
     pub fn new(listener: fn(&Notice)) -> Self {
         Self {
             listener: Some(listener),

@@ -1,5 +1,5 @@
-//! Where each source's snapshots came from so far: vaults, and keys of agents that signed them. Whoever holds a vault's keys can make
-//! snapshots under any name, and a controller that was taken over can show them.
+//! Records the origin of each source's snapshots: their vaults, and the agent keys that signed them. Anyone with a
+//! vault's keys can create snapshots under any source name, and a compromised controller can present them.
 
 use crate::{
     Notices,
@@ -14,26 +14,28 @@ use std::collections::BTreeMap;
 
 const FILE: &str = "origins.json";
 const FILE_MAX: usize = 16 * 1024 * 1024;
-/// Signers that are remembered of one source in one vault; the oldest go first.
+/// Maximum number of signers recorded per source and vault. The oldest is dropped first.
 const SIGNERS_MAX: usize = 64;
 
 /// Keeps concurrent requests of one process from overwriting each other's records.
 static UPDATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 
-/// By source and vault.
+/// The known signers, by source and vault.
 type Origins = BTreeMap<String, BTreeMap<VaultId, Signers>>;
 
-/// Agents that signed, the newest last.
+/// The public keys of the agents that signed snapshots, newest last.
 #[derive(Default, Serialize, Deserialize)]
 struct Signers {
     public_keys: Vec<String>,
 }
 
 impl Context {
-    /// Compares an opened root with earlier ones of its source, and remembers it. `is_named`: the user asked for this very snapshot.
+    /// Compares the origin of an opened root with the known origins of its source, and records it. `is_named` means
+    /// that the user specified this snapshot by ID.
     ///
     /// # Errors
-    /// `Denied` for one of a vault that the source was never in, unless it was named.
+    /// `Denied` if the source has only used other vaults so far, unless `is_named` is set or its agent was invited to
+    /// this vault from this machine.
     pub fn note_origin(&self, root: &RootClear, is_named: bool, notices: &Notices) -> Result<()> {
         let _updating = UPDATING.lock();
         let path = self.dir.join(FILE);
@@ -56,14 +58,14 @@ impl Context {
             )),
             None if is_first || is_named || self.has_invited(root.vault, &source.agent)? => {}
             None => {
-                let before: Vec<String> = vaults.keys().map(ToString::to_string).collect();
+                let known_vaults: Vec<String> = vaults.keys().map(ToString::to_string).collect();
                 return Err(fault(
                     ErrorKind::Denied,
                     format!(
                         "the cluster reports a snapshot of {source} from vault {}, but the source previously \
                          used vault {}; this may be another host's data",
                         root.vault,
-                        before.join(", ")
+                        known_vaults.join(", ")
                     ),
                 )
                 .with_hint(format!(
@@ -120,7 +122,7 @@ mod tests {
         assert!(fault.hint.unwrap().contains("web1/a@"));
         note(&root(2, 2), true).unwrap();
         note(&root(2, 2), false).unwrap();
-        // Invited into that vault from here.
+        // The agent was invited to this vault from this machine.
         context
             .note_vault(
                 VaultId([3; 16]),

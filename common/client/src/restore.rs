@@ -49,12 +49,12 @@ pub struct RestorePlan {
     pub notices: Vec<Notice>,
 }
 
-/// Where a PostgreSQL cluster recovers to.
+/// The PostgreSQL recovery target of a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RecoveryPlan {
     /// `latest`, `immediate`, `time`, `xid`, `lsn` or `name`.
     pub target: String,
-    /// The time, transaction, position or name; otherwise empty.
+    /// The time, transaction ID, LSN or restore point name; otherwise empty.
     pub value: String,
     pub timeline: String,
 }
@@ -63,7 +63,7 @@ pub struct RecoveryPlan {
 pub struct Prepared {
     pub plan: RestorePlan,
     pub work: Work,
-    /// Describes WAL that may not be archived yet; see [`beside_tail`].
+    /// Describes WAL that may not be archived yet; see [`with_spool_hint`].
     pub open_tail: Option<String>,
 }
 
@@ -73,22 +73,23 @@ pub enum Work {
     Agent(Box<AgentRestore>),
 }
 
-/// Chooses the snapshot and the recovery. If the time in `request.recovery` only selects a snapshot, it is moved to the address.
+/// Chooses the snapshot and the recovery target. If the time in `request.recovery` only selects a snapshot, it is moved
+/// to the address.
 pub async fn select(cluster: &Cluster, request: &mut RestoreRequest) -> Result<Chosen> {
-    let is_whole = request.files.is_whole();
-    if request.recovery.at.is_some() && (!is_whole || is_of_files(cluster, &request.address).await?) {
+    let is_full_restore = request.files.is_whole();
+    if request.recovery.at.is_some() && (!is_full_restore || is_of_files(cluster, &request.address).await?) {
         select_by_time(request)?;
     }
     if request.agent.is_some() {
         agent::refuse_local(request)?;
-        if !is_whole {
+        if !is_full_restore {
             agent::refuse_cluster_options(request)?;
         }
     }
     choose(
         cluster,
         &request.address,
-        is_whole,
+        is_full_restore,
         request.delete,
         &request.recovery,
     )
@@ -218,7 +219,8 @@ fn select_by_time(request: &mut RestoreRequest) -> Result<()> {
     Ok(())
 }
 
-/// An error, where WAL may wait that is not archived yet: what was not found may be there.
+/// Adds a hint to a `NotFound` fault if a spool may hold WAL that is not archived yet, because the missing WAL may be
+/// there.
 pub fn beside_tail(fault: Fault, open_tail: Option<String>) -> Fault {
     match open_tail {
         Some(tail) if fault.kind == ErrorKind::NotFound => {
@@ -243,7 +245,7 @@ pub fn partial_warning(snapshot: &Snapshot, backup: &Backup) -> Option<Notice> {
     })
 }
 
-/// Whether a source is one of files. Of one that was deleted only its snapshots tell.
+/// Whether the source is a file source. For a deleted source, only its snapshots can show that.
 async fn is_of_files(cluster: &Cluster, address: &Address) -> Result<bool> {
     if cluster.has_files(&address.source).await? {
         return Ok(true);
@@ -251,23 +253,23 @@ async fn is_of_files(cluster: &Cluster, address: &Address) -> Result<bool> {
     let Some(newest) = cluster.newest_snapshots(Some(&address.source), 1).await?.pop() else {
         return Ok(false);
     };
-    // What is wrong with the newest one keeps nobody from an older one.
+    // A damaged newest snapshot must not prevent the restore of an older one.
     let Ok(snapshot) = Opener::new(cluster).await?.open(&newest).await else {
         return Ok(false);
     };
     Ok(matches!(Backup::find(&snapshot).await, Ok(None)))
 }
 
-/// The backup that is restored as a cluster; none where files are.
+/// The PostgreSQL backup to restore as a data directory; `None` if plain files are restored.
 async fn backup_in(snapshot: &Snapshot, files: &FileOptions) -> Result<Option<Backup>> {
     if !files.is_whole() {
         return Ok(None);
     }
     Backup::find(snapshot).await.map_err(|error| {
-        // What helps with a broken line is not another form of the result.
-        let is_of_backup = !matches!(error, RestoreError::Fetch(_));
+        // A different layout does not help with a network error.
+        let is_backup_error = !matches!(error, RestoreError::Fetch(_));
         let fault = lift(error);
-        if is_of_backup {
+        if is_backup_error {
             fault.with_hint(
                 "use --layout files to restore the backup's plain files, or choose another snapshot",
             )

@@ -14,7 +14,7 @@ use crate::error::{Result, fault};
 use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_proto::v1;
 
-/// An id from its wire form.
+/// Parses an ID from its wire form.
 pub fn id<'a, T>(raw: &'a [u8]) -> Result<T>
 where
     T: TryFrom<&'a [u8]>,
@@ -28,7 +28,7 @@ where
     })
 }
 
-/// An id that may be absent.
+/// Parses an ID from its wire form; empty means `None`.
 pub fn optional_id<'a, T>(raw: &'a [u8]) -> Result<Option<T>>
 where
     T: TryFrom<&'a [u8]>,
@@ -41,7 +41,7 @@ where
     }
 }
 
-/// A source from its wire form.
+/// Parses a source reference from its wire form.
 pub fn source(wire: Option<v1::SourceRef>) -> Result<SourceRef> {
     let v1::SourceRef { agent, source } = wire.ok_or_else(|| {
         fault(
@@ -63,7 +63,7 @@ pub fn source(wire: Option<v1::SourceRef>) -> Result<SourceRef> {
     })
 }
 
-/// Text that may be absent.
+/// Converts an empty string to `None`.
 pub fn text(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }

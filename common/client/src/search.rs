@@ -13,7 +13,7 @@ use holdfast_restore::{
 };
 use std::collections::BTreeMap;
 
-/// Roots that are requested at once.
+/// Number of root objects that are requested concurrently.
 const ROOTS_IN_FLIGHT: usize = 16;
 
 /// The result of a search.

@@ -27,7 +27,7 @@ pub async fn open_streams(
     Ok(open_journal(cluster, source, vault, generation).await?.streams())
 }
 
-/// One generation of a source's journal with its tail, by default the current one.
+/// Opens one generation of a source's journal, by default the current one, with its stream tail.
 pub async fn open_journal(
     cluster: &Cluster,
     source: &SourceRef,
@@ -35,7 +35,7 @@ pub async fn open_journal(
     generation: Option<Generation>,
 ) -> Result<Journal> {
     let connection = &cluster.connection;
-    // The tail is read first, because its frames may move into a page during the listing.
+    // The stream tail is read first, because its frames may move into a page during the listing.
     let tail = read_tail(connection.clone(), source, generation)
         .await
         .map_err(lift)?;
@@ -83,7 +83,7 @@ pub(crate) fn journal_files(rows: Vec<JournalFileRow>) -> BTreeMap<String, Journ
     files.collect()
 }
 
-/// Pages from the controllers.
+/// Reads the root objects of journal pages from the controllers.
 pub(crate) struct Pages {
     pub(crate) connection: Connection,
     pub(crate) keys: Arc<VaultKeys>,

@@ -1,4 +1,4 @@
-//! The request for a restore on an agent's host. No key leaves this machine.
+//! Builds and submits the request for a restore on an agent's host. No key leaves this machine.
 
 use super::RestoreRequest;
 use crate::{
@@ -78,7 +78,7 @@ impl AgentRestore {
     }
 }
 
-/// What a recovery aims at, for the wire.
+/// Converts a PostgreSQL recovery target to its wire form.
 pub fn recovery_spec(recovery: &Recovery) -> v1::RecoverySpec {
     let (target, value) = match &recovery.target {
         RecoveryTarget::Latest => ("latest", String::new()),
@@ -95,24 +95,24 @@ pub fn recovery_spec(recovery: &Recovery) -> v1::RecoverySpec {
     }
 }
 
-/// Refuses what works for restores to this machine only.
+/// Refuses options that work only for restores to this machine.
 pub(super) fn refuse_local(request: &RestoreRequest) -> Result<()> {
-    let only_here = |option: &str, hint: &str| {
+    let local_only = |option: &str, hint: &str| {
         let text = format!("{option} is supported only for restores to this machine");
         Err(fault(ErrorKind::Unsupported, text).with_hint(hint))
     };
     if request.delete {
-        return only_here("--delete", "omit --delete, or run holdfastctl on that host");
+        return local_only("--delete", "omit --delete, or run holdfastctl on that host");
     }
-    // Agents do not take commands, settings or other servers from anybody who can ask them for a restore.
+    // The right to request a restore must not allow passing commands, settings or server addresses to an agent.
     if request.recovery.standby {
-        return only_here(
+        return local_only(
             "--standby",
             "run holdfastctl on that host, or restore with --action pause and configure the standby there",
         );
     }
     if request.recovery.server_options.is_some() {
-        return only_here(
+        return local_only(
             "--server-options",
             "the server starts with the backed-up settings; to use other settings, omit --start and start the \
              server on that host",

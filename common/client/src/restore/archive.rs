@@ -1,4 +1,4 @@
-//! Which generation of a source's journal a restore reads, and what it must say about commits that are in none.
+//! Selects the generation of a source's journal that a restore reads, and warns about commits that are not archived.
 
 use crate::{
     address::{Address, At},
@@ -16,7 +16,8 @@ use holdfast_restore::{
     read_tail,
 };
 
-/// The journal for an address and the target that options name. Only snapshots of its generation recover through it.
+/// Lists the journal generation for an address and a recovery target. Only snapshots of the same generation can replay
+/// it.
 pub(super) async fn journal(
     cluster: &Cluster,
     address: &Address,
@@ -41,7 +42,7 @@ pub(super) async fn journal(
         }
     };
     let generation = base.map_or(current, |row| Generation::of_snapshot(row.sequence));
-    // The tail is read first, because its frames may move into a page during the listing.
+    // The stream tail is read first, because its frames may move into a page during the listing.
     let tail = read_tail(cluster.connection.clone(), source, Some(generation)).await;
     let mut tail = tail.map_err(lift)?;
     let mut journal = journal::journal(cluster, source, Some(generation)).await?;
@@ -86,15 +87,15 @@ pub(super) async fn journal(
     Ok((journal, generation, tail))
 }
 
-/// The time before which the snapshot must have ended.
+/// The time by which the snapshot must have finished.
 fn time(address: &Address, target: Option<&RecoveryTarget>) -> Option<UnixMillis> {
-    let of_target = match target {
+    let target_time = match target {
         Some(RecoveryTarget::Time(time)) => UnixMillis::try_from(time.as_millisecond()).ok(),
         _ => None,
     };
-    let of_address = match address.at {
+    let address_time = match address.at {
         At::Time(time) => Some(time),
         _ => None,
     };
-    of_target.into_iter().chain(of_address).min()
+    target_time.into_iter().chain(address_time).min()
 }

@@ -24,7 +24,7 @@ pub struct LocalRestore {
     files: FileOptions,
     recovery: RecoveryOptions,
     recover_to: Option<RecoverTo>,
-    /// Set if files that are not in the snapshot are deleted: the patterns of those that are kept.
+    /// If set, files that are not in the snapshot are deleted, except those that match these patterns.
     delete_except: Option<Vec<String>>,
 }
 

@@ -1,4 +1,4 @@
-//! Where a restored PostgreSQL cluster recovers to: which snapshot it begins with, and the WAL after it.
+//! Chooses the base snapshot of a PostgreSQL restore, and the WAL to replay after it.
 
 use super::RecoveryOptions;
 use crate::{
@@ -20,31 +20,32 @@ use holdfast_restore::{
 };
 use std::sync::Arc;
 
-/// Snapshots of other timelines that a warning names.
+/// Maximum number of skipped snapshots of other timelines that a warning lists.
 const PASSED_OVER_NAMED: usize = 5;
-/// Earlier snapshots that a standby's is compared with.
+/// Maximum number of earlier snapshots that a standby's snapshot is compared with.
 const COMPARED_MAX: usize = 32;
 
-/// A snapshot, and where its cluster recovers to.
+/// A snapshot, and the recovery target of its PostgreSQL cluster.
 pub struct Chosen {
     pub snapshot: Snapshot,
-    /// None: the end of the backup.
+    /// `None` recovers to the end of the backup.
     pub recover_to: Option<RecoverTo>,
-    /// Where WAL may wait that is not archived, in words.
+    /// Describes the spools that may hold WAL that is not archived yet.
     pub open_tail: Option<String>,
 }
 
-/// Chooses the snapshot that an address and a target mean together.
-/// `is_whole`: the cluster, and not files of it. `deletes`: what the snapshot lacks is to be removed, so that it must know
-/// everything.
+/// Chooses the snapshot for an address and a recovery target.
+///
+/// `is_full_restore` restores the whole cluster rather than files from it. `deletes` means that files missing from the
+/// snapshot will be removed, so the snapshot must be complete.
 pub async fn choose(
     cluster: &Cluster,
     address: &Address,
-    is_whole: bool,
+    is_full_restore: bool,
     deletes: bool,
     args: &RecoveryOptions,
 ) -> Result<Chosen> {
-    choose_to(Purpose::Restore, cluster, address, is_whole, deletes, args).await
+    choose_to(Purpose::Restore, cluster, address, is_full_restore, deletes, args).await
 }
 
 /// Like [`choose`], for any purpose.
@@ -52,12 +53,12 @@ pub async fn choose_to(
     purpose: Purpose,
     cluster: &Cluster,
     address: &Address,
-    is_whole: bool,
+    is_full_restore: bool,
     deletes: bool,
     args: &RecoveryOptions,
 ) -> Result<Chosen> {
     let opener = Opener::new(cluster).await?;
-    let archive = if is_whole {
+    let archive = if is_full_restore {
         Some(super::archive::journal(cluster, address, args.target()?.as_ref()).await?)
     } else {
         None
@@ -73,7 +74,8 @@ pub async fn choose_to(
         Some(target) => Some(target),
         None => match meant(address, has_wal || open_tail.is_some())? {
             Some(target) => Some(target),
-            // As a recovery it ends on a timeline of its own: on the old one, what the server archives would have names that are taken.
+            // PostgreSQL recovery ends on a new timeline. On the old one, the server would archive WAL under names that
+            // already exist.
             None => args
                 .implied_target()
                 .or(has_wal.then_some(RecoveryTarget::Immediate)),
@@ -103,7 +105,7 @@ pub async fn choose_to(
     }
     let recovery = args.recovery(target)?;
     let files = journal_files(journal);
-    let journal_by = |snapshot: &Snapshot| {
+    let journal_for = |snapshot: &Snapshot| {
         let roots = Pages {
             connection: cluster.connection.clone(),
             keys: Arc::clone(snapshot.reader().keys()),
@@ -118,11 +120,11 @@ pub async fn choose_to(
         (address, purpose),
         &recovery,
         generation,
-        journal_by,
+        journal_for,
     )
     .await?;
     let to = RecoverTo { recovery, journal };
-    // A time behind the last archived transaction means all WAL that there is. Other errors are for the restore to report.
+    // A time after the last archived transaction means all available WAL. The restore itself reports other errors.
     if let (Some(tail), RecoveryTarget::Time(_), false) = (&open_tail, &to.recovery.target, args.accept_loss)
         && let Some(backup) = Backup::find(&snapshot).await.map_err(lift)?
         && way(&to, &backup).await.is_ok_and(|way| way.is_open_ended)
@@ -142,19 +144,20 @@ pub async fn choose_to(
     })
 }
 
-/// All WAL that there is can only be recovered to when it is known that there is no more. Every other target is looked for by
-/// the server itself, which says when it does not find it; and a standby goes on to what its primary has.
+/// Refuses to recover to the end of the WAL while a spool may hold more, unless the loss is accepted. Other targets
+/// only cause a note: the server reports a target that it does not reach, and a standby continues with its primary's
+/// WAL.
 fn check_tail(
     notices: &Notices,
     source: &SourceRef,
-    tail: &str,
+    spools: &str,
     target: &RecoveryTarget,
-    asked: &RecoveryOptions,
+    options: &RecoveryOptions,
 ) -> Result<()> {
-    if *target == RecoveryTarget::Latest && !asked.standby && !asked.accept_loss {
+    if *target == RecoveryTarget::Latest && !options.standby && !options.accept_loss {
         return Err(fault(
             ErrorKind::Conflict,
-            format!("{source} may have WAL that is not archived yet: {tail}"),
+            format!("{source} may have WAL that is not archived yet: {spools}"),
         )
         .with_hint(
             format!(
@@ -164,11 +167,13 @@ fn check_tail(
             ),
         ));
     }
-    notices.note(format!("{source} may have WAL that is not archived yet: {tail}"));
+    notices.note(format!(
+        "{source} may have WAL that is not archived yet: {spools}"
+    ));
     Ok(())
 }
 
-/// What an address means by itself; none where it is the end of a backup.
+/// The recovery target that an address implies; `None` for the end of a backup.
 fn meant(address: &Address, has_journal: bool) -> Result<Option<RecoveryTarget>> {
     Ok(match address.at {
         At::Latest if has_journal => Some(RecoveryTarget::Latest),
@@ -184,20 +189,21 @@ fn meant(address: &Address, has_journal: bool) -> Result<Option<RecoveryTarget>>
     })
 }
 
-/// The newest whole snapshot that ends before the target, on the timeline that is followed; and the journal, read with its keys.
+/// Returns the newest complete snapshot that ends before the target on the followed timeline, and the journal opened
+/// with its keys.
 async fn begin_with(
     cluster: &Cluster,
     opener: &Opener<'_>,
     (address, purpose): (&Address, Purpose),
     recovery: &Recovery,
     generation: Option<Generation>,
-    journal_by: impl Fn(&Snapshot) -> Journal,
+    journal_for: impl Fn(&Snapshot) -> Journal,
 ) -> Result<(Snapshot, Journal)> {
     if let At::Snapshot(_) = address.at {
         let snapshot = opener
             .open(&cluster.resolve_to(purpose, address, false).await?)
             .await?;
-        let journal = journal_by(&snapshot);
+        let journal = journal_for(&snapshot);
         return Ok((snapshot, journal));
     }
     let target = &recovery.target;
@@ -211,11 +217,12 @@ async fn begin_with(
         .into_iter()
         .filter(|row| Some(Generation::of_snapshot(row.sequence)) == generation)
         .filter(|row| row.state == "visible");
-    let (whole, later): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
+    let (bases, later): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
         all.partition(|row| ended_by(row, address, target));
-    // Names need not be unique, and servers stop at the first: which one is meant, the backup before it says.
+    // Restore point names need not be unique, and the server stops at the first match. The base backup thus determines
+    // which one is used.
     if matches!(target, RecoveryTarget::Name(_))
-        && whole.iter().filter(|row| latest::is_base(row)).count() > 1
+        && bases.iter().filter(|row| latest::is_base(row)).count() > 1
         && address.at == At::Latest
     {
         return Err(invalid(
@@ -229,10 +236,10 @@ async fn begin_with(
     }
     // Replay leads to the same state from every base, so an anomaly is no reason to use an older one.
     let rule = Rule::complete(Measure::None).accepting_loss(*target != RecoveryTarget::Immediate);
-    let whole = latest::bases(&whole, rule, purpose, &cluster.notices);
-    let mut passed_over = Vec::new();
+    let bases = latest::bases(&bases, rule, purpose, &cluster.notices);
+    let mut skipped = Vec::new();
     let mut chosen: Option<(Journal, Option<TimelineHistory>)> = None;
-    for (at, row) in whole.iter().enumerate() {
+    for (at, row) in bases.iter().enumerate() {
         let snapshot = opener.open(row).await?;
         let Some(backup) = Backup::find(&snapshot).await.map_err(lift)? else {
             continue;
@@ -245,16 +252,16 @@ async fn begin_with(
             None => {
                 let to = RecoverTo {
                     recovery: recovery.clone(),
-                    journal: journal_by(&snapshot),
+                    journal: journal_for(&snapshot),
                 };
                 let history = followed(&to, &backup).await.map_err(lift)?;
                 chosen.insert((to.journal, history))
             }
         };
         if let Some(history) = history {
-            // What the timeline left behind would come back with a backup beside it.
+            // A backup outside this history would bring back changes that the timeline abandoned.
             if !backup.is_on(history) {
-                passed_over.push(format!(
+                skipped.push(format!(
                     "{} (timeline {}, {})",
                     row.id,
                     backup.manifest.timeline,
@@ -262,7 +269,7 @@ async fn begin_with(
                 ));
                 continue;
             }
-            warn_passed_over(&cluster.notices, passed_over, history);
+            warn_passed_over(&cluster.notices, skipped, history);
         }
         let fits = |other: &Backup| {
             precedes(other, target)
@@ -272,11 +279,11 @@ async fn begin_with(
                         other.is_on(history)
                     })
         };
-        let further = further_than(&cluster.notices, opener, &backup, &whole[at + 1..], fits).await;
-        return Ok((further.unwrap_or(snapshot), journal.clone()));
+        let more_advanced = further_than(&cluster.notices, opener, &backup, &bases[at + 1..], fits).await;
+        return Ok((more_advanced.unwrap_or(snapshot), journal.clone()));
     }
     if let Some((_, Some(history))) = &chosen {
-        warn_passed_over(&cluster.notices, passed_over, history);
+        warn_passed_over(&cluster.notices, skipped, history);
     }
     let first = later
         .iter()
@@ -300,13 +307,14 @@ async fn begin_with(
 fn precedes(backup: &Backup, target: &RecoveryTarget) -> bool {
     match target {
         RecoveryTarget::Lsn(lsn) => backup.manifest.stop_lsn <= *lsn,
-        // Servers use the lower half, and so do people.
+        // The server uses only the lower 32 bits of a transaction ID, and so do users.
         RecoveryTarget::Xid(xid) => backup.next_xid().is_none_or(|next| is_before(next, *xid)),
         _ => true,
     }
 }
 
-/// An earlier snapshot that goes further in the WAL than that of a standby, which may lag by hours. An unreadable one is skipped with a warning.
+/// Finds an earlier snapshot that reaches further in the WAL than `newest`, if that was taken on a standby, which may
+/// lag by hours. An unreadable snapshot is skipped with a warning.
 async fn further_than(
     notices: &Notices,
     opener: &Opener<'_>,
@@ -356,7 +364,7 @@ fn warn_passed_over(notices: &Notices, mut snapshots: Vec<String>, followed: &Ti
     }
 }
 
-/// Whether a snapshot was complete by the time that is asked for, as the target or beside it.
+/// Whether a snapshot had finished by the requested time, which may be given in the target or in the address.
 fn ended_by(row: &SnapshotRow, address: &Address, target: &RecoveryTarget) -> bool {
     let by_target = match target {
         RecoveryTarget::Time(time) => {
@@ -371,8 +379,8 @@ fn ended_by(row: &SnapshotRow, address: &Address, target: &RecoveryTarget) -> bo
     by_target && by_address
 }
 
-/// Whether `next` was not given out yet when `xid` was. With its epoch by all bits; without, as servers compare: half of all
-/// numbers are behind one.
+/// Whether `xid` was not yet assigned when `next` was the next transaction ID. If `xid` includes an epoch, all 64 bits
+/// are compared. Otherwise the comparison is modulo 2^32, as in PostgreSQL.
 fn is_before(next: u64, xid: u64) -> bool {
     if xid > u64::from(u32::MAX) {
         next <= xid

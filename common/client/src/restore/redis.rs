@@ -19,7 +19,7 @@ use holdfast_restore::{
     redis::{ReplayOptions, exact_time, position_of},
 };
 
-/// Most snapshots that are opened in search of a base.
+/// Maximum number of snapshots that are opened in the search for a base.
 const TRIED_MAX: usize = 32;
 
 /// The commands to replay after a Redis snapshot.
@@ -49,7 +49,7 @@ pub fn requested_replay(recovery: &RecoveryOptions) -> Result<Option<ReplayOptio
     }))
 }
 
-/// Returns `None` if the request restores a snapshot alone.
+/// Selects the base snapshot and the commands to replay. Returns `None` if the request restores only a snapshot.
 pub async fn select_replay(
     cluster: &Cluster,
     request: &RestoreRequest,
@@ -163,7 +163,7 @@ async fn find_base(
         if span.is_some_and(|span| index == 0 || span.last_time >= started_at) {
             return Ok(Some(snapshot));
         }
-        // An earlier stream ends earlier still.
+        // The streams of older snapshots end even earlier.
         if span.is_some() || streams.spans().iter().all(|span| span.last_time < started_at) {
             break;
         }

@@ -1,4 +1,4 @@
-//! What a restore is asked to do, independent of how the user entered it.
+//! The parameters of a restore, independent of how the user entered them.
 
 use crate::{
     address::{Address, parse_at, parse_time},
@@ -76,7 +76,7 @@ impl FileOptions {
     }
 }
 
-/// Where a PostgreSQL cluster recovers to. The fields correspond to the options of `holdfastctl restore`.
+/// The PostgreSQL recovery target and settings. The fields correspond to the options of `holdfastctl restore`.
 #[derive(Debug, Clone, Default)]
 pub struct RecoveryOptions {
     pub at: Option<String>,
@@ -98,7 +98,7 @@ pub struct RecoveryOptions {
 }
 
 impl RecoveryOptions {
-    /// The target that the options name.
+    /// The target that the options specify.
     pub fn target(&self) -> Result<Option<RecoveryTarget>> {
         if let Some(text) = &self.at {
             return time(text).map(Some);
@@ -128,7 +128,7 @@ impl RecoveryOptions {
         is_implied.then_some(RecoveryTarget::Latest)
     }
 
-    /// Whether the options name or imply a target.
+    /// Whether the options specify or imply a target.
     pub fn has_target(&self) -> Result<bool> {
         Ok(self.target()?.or_else(|| self.implied_target()).is_some())
     }
@@ -162,9 +162,9 @@ impl RecoveryOptions {
     }
 }
 
-/// Keeps all digits, because servers resolve microseconds.
+/// Parses a target time. Keeps all digits, because PostgreSQL has microsecond resolution.
 fn time(text: &str) -> Result<RecoveryTarget> {
-    // This explains a missing time zone.
+    // Called for its error message about a missing time zone.
     parse_at(text)?;
     let at = parse_time(text).ok_or_else(|| invalid(format!("--at {text:?} is not a valid time")))?;
     Ok(RecoveryTarget::Time(at))

@@ -1,4 +1,4 @@
-//! Files of a source's journal, and what they make up.
+//! JSON rows for a source's journal: its files, timelines and spool records.
 
 use super::id;
 use crate::{error::Result, format::time};
@@ -8,18 +8,18 @@ use holdfast_proto::v1;
 use holdfast_restore::postgres::{Segment, TimelineContents};
 use serde::Serialize;
 
-/// A file that is kept.
+/// A file stored in a journal.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct JournalFileRow {
     pub name: String,
     pub bytes: u64,
     pub kept_at: Option<String>,
     pub page: SnapshotId,
-    /// Other contents that were handed in under its name.
+    /// Number of different contents that were also submitted under this name.
     pub divergent: usize,
     #[serde(skip)]
     pub kept_millis: u64,
-    /// When it was last written; for a range entry, the time of its last record. 0 if unknown.
+    /// When the file was last written; for a range entry, the time of its last record. 0 if unknown.
     #[serde(skip)]
     pub written_millis: u64,
 }
@@ -48,24 +48,24 @@ impl TryFrom<v1::JournalFile> for JournalFileRow {
     }
 }
 
-/// What a journal holds of one timeline.
+/// A summary of one timeline in a journal.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct TimelineRow {
     timeline: u32,
     segments: u64,
     first: Option<String>,
     last: Option<String>,
-    /// What a recovery across them would miss.
+    /// Gaps that WAL replay cannot cross.
     missing: Vec<Gap>,
-    /// What the policy deleted between the first and the last.
+    /// Ranges between `first` and `last` that retention deleted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     deleted: Vec<Gap>,
     history: bool,
-    /// The segment in the middle of which it ended.
+    /// The segment in the middle of which the timeline ended.
     partial: Option<String>,
 }
 
-/// Consecutive segments that are not there.
+/// A range of consecutive missing segments.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct Gap {
     first: String,
@@ -73,9 +73,9 @@ struct Gap {
 }
 
 impl From<TimelineContents> for TimelineRow {
-    fn from(of: TimelineContents) -> Self {
-        let (first, last) = of.ends.unzip();
-        let named = |gaps: Vec<(Segment, Segment)>| {
+    fn from(contents: TimelineContents) -> Self {
+        let (first, last) = contents.ends.unzip();
+        let to_gaps = |gaps: Vec<(Segment, Segment)>| {
             let gaps = gaps.into_iter().map(|(first, last)| Gap {
                 first: first.to_string(),
                 last: last.to_string(),
@@ -83,14 +83,14 @@ impl From<TimelineContents> for TimelineRow {
             gaps.collect()
         };
         Self {
-            timeline: of.timeline.get(),
-            segments: of.segments,
+            timeline: contents.timeline.get(),
+            segments: contents.segments,
             first: first.map(|first| first.to_string()),
             last: last.map(|last| last.to_string()),
-            missing: named(of.gaps),
-            deleted: named(of.deleted),
-            history: of.has_history,
-            partial: of.partial.map(|partial| partial.to_string()),
+            missing: to_gaps(contents.gaps),
+            deleted: to_gaps(contents.deleted),
+            history: contents.has_history,
+            partial: contents.partial.map(|partial| partial.to_string()),
         }
     }
 }
@@ -100,7 +100,7 @@ impl From<TimelineContents> for TimelineRow {
 pub struct JournalDescription<'a> {
     kind: &'static str,
     items: &'a [TimelineRow],
-    /// Agents whose spools may hold more of it.
+    /// The agents whose spools may hold more WAL.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     tails: &'a [TailRow],
 }
@@ -115,11 +115,11 @@ impl<'a> JournalDescription<'a> {
     }
 }
 
-/// An agent whose spool may hold WAL that the journal lacks.
+/// A spool record: an agent whose spool may hold WAL that the journal lacks.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct TailRow {
     pub agent: String,
-    /// False when the agent just said that there is none.
+    /// False if the agent has just reported that its spool is empty.
     pub open: bool,
     pub why: String,
     since: Option<String>,

@@ -1,4 +1,4 @@
-//! Snapshots, and what a run counted.
+//! JSON rows for snapshots and their backup statistics.
 
 use super::{TestSummaryRow, id, optional_id, source, text};
 use crate::{
@@ -11,7 +11,7 @@ use holdfast_proto::v1;
 use holdfast_restore::shown;
 use serde::Serialize;
 
-/// Counts of a run.
+/// The statistics of one backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Stats {
     pub files: u64,
@@ -70,11 +70,11 @@ impl From<v1::RunStats> for Stats {
     }
 }
 
-/// Something that could not be backed up, or was left out.
+/// A path that could not be backed up, or was left out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ProblemRow {
     pub path: String,
-    /// The path's bytes where `path` is not exactly them.
+    /// The path's bytes in hex, if `path` does not represent them exactly.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path_hex: Option<String>,
     pub reason: String,
@@ -83,7 +83,7 @@ pub struct ProblemRow {
 impl From<v1::Problem> for ProblemRow {
     fn from(v1::Problem { path, reason }: v1::Problem) -> Self {
         Self {
-            // Reports of agents have words in the place of some paths.
+            // Agents sometimes report a description instead of a path.
             path: str::from_utf8(&path).map_or_else(|_| shown(&path), str::to_owned),
             path_hex: path_hex(&path),
             reason,
@@ -91,7 +91,7 @@ impl From<v1::Problem> for ProblemRow {
     }
 }
 
-/// A snapshot.
+/// A snapshot as the catalog lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SnapshotRow {
     pub id: SnapshotId,
@@ -105,25 +105,25 @@ pub struct SnapshotRow {
     pub deleted_at: Option<String>,
     pub undo_until: Option<String>,
     pub hold: Option<String>,
-    /// When the hold ends; none when somebody has to release it.
+    /// When the hold expires; `None` if it lasts until it is released.
     pub hold_until: Option<String>,
-    /// By whose schedule it was taken; none when somebody asked for it.
+    /// The policy whose schedule started the backup; `None` for a manual backup.
     pub policy: Option<String>,
     pub job: Option<JobId>,
     pub root_hash: String,
     pub root_len: u64,
-    /// None of a snapshot that a controller took back from its store: only its agent knew.
+    /// `None` for a snapshot that a controller imported from its store, because only the agent knew the statistics.
     pub stats: Option<Stats>,
     pub problems: Vec<ProblemRow>,
-    /// Where other file systems are mounted that its source's settings leave out.
+    /// Mount points of other file systems that the source's settings exclude.
     pub left_out: Vec<ProblemRow>,
     /// Exclude patterns that had no effect.
     pub unused_excludes: Vec<String>,
-    /// Its last test restore that came to a verdict.
+    /// The snapshot's last test restore that reached a verdict.
     pub last_test: Option<TestSummaryRow>,
-    /// Why its data is suspect; none once the change is accepted.
+    /// Why the snapshot's data is suspect; `None` once the change is accepted.
     pub anomaly: Option<String>,
-    /// Whether a controller compared it with earlier backups.
+    /// Whether a controller has compared the snapshot with earlier backups.
     #[serde(skip)]
     pub is_assessed: bool,
     #[serde(skip)]
@@ -131,7 +131,7 @@ pub struct SnapshotRow {
     /// Where the source's stream continues from this snapshot.
     #[serde(skip)]
     pub position: Option<v1::StreamPosition>,
-    /// What else the catalog knows that affects the selection.
+    /// Other findings in the catalog that affect snapshot selection.
     #[serde(skip)]
     pub findings: v1::SnapshotFindings,
 }

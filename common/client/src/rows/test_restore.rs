@@ -1,4 +1,4 @@
-//! Test restores: the report in its job, and what snapshots and sources remember of the last one.
+//! JSON rows for test restores: the full report of a job, and the summary kept for a snapshot or source.
 
 use super::{id, text};
 use crate::{
@@ -11,7 +11,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 use std::fmt::Write as _;
 
-/// How a test restore ended.
+/// The full report of a test restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TestReportRow {
     pub verdict: String,
@@ -20,7 +20,7 @@ pub struct TestReportRow {
     databases: u32,
     tables: u64,
     rows: u64,
-    /// Tables with most rows.
+    /// The tables with the most rows.
     largest: Vec<TableRow>,
     pub findings: u64,
     bytes: u64,
@@ -35,9 +35,9 @@ pub struct TestReportRow {
 struct RecoveredRow {
     lsn: String,
     timeline: u32,
-    /// Of the last transaction that was replayed.
+    /// Commit time of the last replayed transaction.
     last_commit_at: Option<String>,
-    /// Why recovery ended there, as the server says it.
+    /// Why WAL replay ended there, as the server reported it.
     reason: Option<String>,
 }
 
@@ -56,7 +56,7 @@ struct TableRow {
     rows: u64,
 }
 
-/// What is remembered of a test restore.
+/// The stored summary of a test restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TestSummaryRow {
     pub verdict: String,
@@ -176,7 +176,7 @@ impl TryFrom<v1::TestSummary> for TestSummaryRow {
 }
 
 impl TestSummaryRow {
-    /// For a cell of a table.
+    /// The verdict and time, for a table cell.
     pub fn short(&self) -> String {
         let mut cell = verdict_text(&self.verdict, self.findings);
         if !self.not_run.is_empty() {
@@ -194,23 +194,23 @@ fn verdict_text(verdict: &str, findings: u64) -> String {
 }
 
 impl TestReportRow {
-    /// For a cell of a table; none where all is well.
+    /// The verdict for a table cell; `None` if it is `ok`.
     pub fn trouble(&self) -> Option<String> {
         (self.verdict != "ok").then(|| verdict_text(&self.verdict, self.findings))
     }
 
-    /// Checks that could not be run, or not to their end, with the reasons.
+    /// The checks that could not be run or completed, with the reasons.
     pub fn not_run(&self) -> impl Iterator<Item = (&str, &str)> {
         let not_run = self.checks.iter().filter(|check| check.state == "not-run");
         not_run.map(|check| (check.name.as_str(), check.detail.as_str()))
     }
 
-    /// What was not as isolated, or as thorough, as it could be.
+    /// Notes on where the test was less isolated or less thorough than it could be.
     pub fn notes(&self) -> &[String] {
         &self.notes
     }
 
-    /// For people.
+    /// The report as human-readable text.
     pub fn text(&self) -> String {
         let mut text = String::new();
         let seconds = |millis: u64| format!("{}.{} s", millis / 1000, millis % 1000 / 100);

@@ -7,7 +7,7 @@ use holdfast_net::Fault;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A vault.
+/// A vault as the catalog lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct VaultRow {
     pub name: String,
@@ -15,7 +15,7 @@ pub struct VaultRow {
     key_object_len: usize,
     #[serde(skip)]
     pub key_object: Vec<u8>,
-    /// This one, and others that may be better.
+    /// `key_object`, followed by the vault's other key objects, one of which may be preferable.
     #[serde(skip)]
     pub key_objects: Vec<Vec<u8>>,
 }
