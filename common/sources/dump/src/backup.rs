@@ -48,22 +48,22 @@ struct ServerState {
     cancels_queries: bool,
 }
 
-/// Something that prevents or endangers a dump.
+/// A condition that prevents or endangers a dump.
 #[derive(Debug)]
 pub struct Problem {
     /// The setting or object.
     pub subject: String,
-    /// What is wrong.
+    /// A description of the problem.
     pub description: String,
-    /// What to do.
+    /// How to fix the problem.
     pub remedy: &'static str,
     /// Whether a backup fails because of it.
     pub is_fatal: bool,
 }
 
-/// What a backup would dump.
+/// The plan of a dump: the selected databases and the problems found.
 pub struct Plan {
-    /// What `check` reports.
+    /// The problems that `check` reports.
     pub problems: Vec<Problem>,
     /// Selected databases that accept no connections. The snapshot is partial without them.
     pub closed_databases: Vec<String>,

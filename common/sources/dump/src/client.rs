@@ -1,4 +1,4 @@
-//! The client programs for one database of a server.
+//! Runs the PostgreSQL client programs against one database of a server.
 
 use crate::{DumpError, Result, Server, process::Process};
 use holdfast_core::ErrorKind;
@@ -13,7 +13,7 @@ use std::{
 
 const DEFAULT_DATABASE: &str = "postgres";
 const OLDEST_MAJOR: u32 = 13;
-/// The limit for a catalog query, including the connection.
+/// Timeout for a catalog query, including the time to connect.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Detects a lost server within a few minutes.
 const NETWORK_TIMEOUTS: &str =
@@ -45,7 +45,7 @@ pub(crate) const MONETARY_LOCALE: &str = "C";
 /// Sent at login with its default value. A pooler refuses it, drops it, or applies it with `SET`.
 const PROBE_SETTING: (&str, &str) = ("geqo_seed", "0");
 
-/// A reachable server, a database on it, and the programs to use.
+/// A reachable server, a database on it, and the client programs to use.
 #[derive(Clone)]
 pub struct Client {
     /// The server's major version.
@@ -124,7 +124,7 @@ impl Client {
         })
     }
 
-    /// The same database, with a setting for every session.
+    /// A copy of this client that applies a setting to every session.
     pub(crate) fn with_setting(&self, name: &str, value: &str) -> Self {
         let mut client = self.clone();
         let options = &mut client.server.options;
@@ -177,7 +177,7 @@ impl Client {
         major.is_some_and(|major| versions.contains(&major))
     }
 
-    /// The same server, another database.
+    /// A copy of this client for another database on the same server.
     #[must_use]
     pub fn in_database(&self, database: &str) -> Self {
         Self {
@@ -189,7 +189,7 @@ impl Client {
     /// Runs a query that returns one JSON value.
     ///
     /// # Errors
-    /// Those of the server.
+    /// If the query fails on the server.
     pub fn query<T: DeserializeOwned>(&self, sql: &str) -> Result<T> {
         let output = self
             .psql()?
@@ -225,7 +225,7 @@ impl Client {
         Ok(process)
     }
 
-    /// A program that connects to the database.
+    /// Prepares a client program that connects to the database.
     pub(crate) fn connected(&self, program: &str) -> Result<Process<'_>> {
         let mut process = self.offline(program);
         self.server.configure(&mut process.command)?;
@@ -238,7 +238,7 @@ impl Client {
         Ok(process)
     }
 
-    /// A program that does not connect.
+    /// Prepares a client program that needs no connection.
     pub(crate) fn offline(&self, program: &str) -> Process<'_> {
         self.process(&self.bin_dir.join(program))
     }

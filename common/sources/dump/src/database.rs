@@ -1,8 +1,8 @@
 //! Loads the archive of one database into a server.
 //!
-//! The database is built under a temporary name and renamed when it is complete. A failed restore therefore
-//! leaves nothing that looks like a result, and a replaced database is retained under another name.
-//! Once all rows are loaded, an error no longer drops the database.
+//! The database is built under a temporary name and renamed when it is complete. A failed restore therefore leaves
+//! nothing that could be mistaken for a finished one, and a replaced database is retained under another name. Once all
+//! rows are loaded, an error no longer drops the database.
 
 mod contents;
 mod load;
@@ -30,7 +30,7 @@ const DATABASE_ENTRIES: [&str; 4] = [
     "COMMENT - DATABASE",
     "SECURITY LABEL - DATABASE",
 ];
-/// How to load an archive selectively.
+/// Advice on how to load an archive selectively.
 pub const MANUAL_RESTORE: &str =
     "to omit objects, write the archive with --to DIR and load it with `pg_restore --use-list`";
 
@@ -49,9 +49,9 @@ pub struct Restored {
 pub struct Archive<'a> {
     /// The target server.
     pub client: &'a Client,
-    /// The file.
+    /// The archive file.
     pub path: &'a Path,
-    /// The database that it was dumped from.
+    /// The database that the archive was dumped from.
     pub source: &'a Database,
     /// The number of parallel connections.
     pub jobs: usize,
@@ -59,7 +59,7 @@ pub struct Archive<'a> {
     pub no_owner: bool,
     /// Place everything in the default tablespace.
     pub no_tablespaces: bool,
-    /// The search path for functions that set none. The default is empty. With this, the file is modified.
+    /// The search path for functions that set none; by default empty. Setting it modifies the archive file.
     pub search_path: Option<&'a str>,
 }
 
@@ -75,16 +75,16 @@ impl Archive<'_> {
     /// Restores the database as `name`. Objects that no table needs are skipped with a note if they fail.
     ///
     /// # Errors
-    /// Those of the server. The database is dropped if rows are missing or the restore was cancelled.
+    /// If the server reports an error. The database is dropped if rows are missing or the restore was cancelled.
     /// Otherwise it is retained, and the error names it.
     pub fn restore_database(&self, name: &str, replace: bool) -> Result<Restored> {
         let id = JobId::generate().to_string().to_lowercase();
         let mut current = format!("holdfast_restoring_{id}");
         let replaced = replace.then(|| format!("holdfast_replaced_{id}"));
         let entries = self.entries(&[])?;
-        let needs_name = !replace && self.is_cron_database(name, &entries)?;
+        let needs_final_name = !replace && self.is_cron_database(name, &entries)?;
         let loaded = self.create(&current).and_then(|()| {
-            if needs_name {
+            if needs_final_name {
                 // The limit keeps the application out. It does not apply to the superuser that `pg_cron` requires.
                 let limit = format!("ALTER DATABASE {current} CONNECTION LIMIT 0;");
                 self.admin(name)
@@ -102,14 +102,14 @@ impl Archive<'_> {
                     return Err(refresh.to_error());
                 }
                 failures.extend(self.load_jobs(&self.writer(&current), &entries)?);
-                if needs_name {
+                if needs_final_name {
                     self.admin(name).execute(&format!(
                         "ALTER DATABASE {} CONNECTION LIMIT -1;",
                         identifier(name)
                     ))?;
                 }
                 failures.extend(self.set_properties(&current)?);
-                if needs_name {
+                if needs_final_name {
                     Ok(())
                 } else {
                     self.publish(&current, name, replaced.as_deref())
@@ -117,7 +117,7 @@ impl Archive<'_> {
             });
         finished.map_err(|error| self.retain(&current, name, error))?;
         let mut notes = failure::notes(&failures);
-        if needs_name && !self.client.server.is_scratch {
+        if needs_final_name && !self.client.server.is_scratch {
             notes.push("the restored jobs of pg_cron now run on the target; see the table cron.job".into());
         }
         let skipped_extension = failures
@@ -173,10 +173,14 @@ impl Archive<'_> {
         if let Err(error) = admin.execute(&disconnect) {
             tracing::debug!(%error, "cannot disconnect the sessions of the restored database");
         }
-        let aside = replaced
+        let rename_old = replaced
             .map(|replaced| rename(name, replaced))
             .unwrap_or_default();
-        let script = format!("BEGIN;\n{}{aside}{}COMMIT;", allow(true), rename(temporary, name));
+        let script = format!(
+            "BEGIN;\n{}{rename_old}{}COMMIT;",
+            allow(true),
+            rename(temporary, name)
+        );
         let Err(error) = admin.execute(&script) else {
             return Ok(());
         };
@@ -202,7 +206,7 @@ impl Archive<'_> {
         }
     }
 
-    /// Explains how to use a database that has all its rows.
+    /// Keeps an unfinished database that has all its rows, and adds instructions for completing it to the error.
     fn retain(&self, database: &str, name: &str, error: DumpError) -> DumpError {
         if error.kind() == ErrorKind::Interrupted || self.client.server.is_scratch {
             return self.discard(database, error);
@@ -262,6 +266,7 @@ impl Archive<'_> {
             .collect())
     }
 
+    /// Rewrites a statement to refer to the database `name`; `None` if the statement is to be skipped.
     fn retarget<'s>(&self, mut statement: Statement<'s>, name: &'s str) -> Option<Statement<'s>> {
         let index = position(&statement, "DATABASE")? + 1;
         *statement.get_mut(index)? = name.as_bytes();
@@ -366,10 +371,10 @@ pub fn check_triggers(client: &Client) -> Result<()> {
     Err(DumpError::new(ErrorKind::Conflict, message))
 }
 
-/// The number of other programs' sessions in a database, or `None` if it does not exist.
+/// The number of other programs' sessions in a database, or `None` if the database does not exist.
 ///
 /// # Errors
-/// Those of the server.
+/// If the query fails on the server.
 pub fn sessions(client: &Client, name: &str) -> Result<Option<u64>> {
     client.query(&format!(
         "SELECT coalesce((SELECT to_json(count(a.pid)) FROM pg_database d LEFT JOIN pg_stat_activity a ON a.datid = d.oid \
@@ -381,7 +386,7 @@ pub fn sessions(client: &Client, name: &str) -> Result<Option<u64>> {
 /// The number of rows in the tables of the client's database.
 ///
 /// # Errors
-/// Those of the server.
+/// If a query fails on the server.
 pub fn count_rows(client: &Client, with_extensions: bool) -> Result<u64> {
     let counts = client.execute(&format!(
         "SET row_security = off;

@@ -9,9 +9,9 @@ use std::io::{self, Read, Write as _};
 /// Result with [`DumpError`].
 pub type Result<T, E = DumpError> = std::result::Result<T, E>;
 
-/// Error lines of a program that are reported.
+/// Maximum number of a program's error lines that are reported.
 const LINES_MAX: usize = 3;
-/// Characters that are reported of each line.
+/// Maximum number of characters that are reported of each line.
 const LINE_LEN_MAX: usize = 300;
 
 /// A parallel `pg_restore` adds this to any error.
@@ -108,7 +108,7 @@ const CAUSES: &[(&str, ErrorKind, &str)] = &[
 pub struct DumpError {
     kind: ErrorKind,
     message: String,
-    /// A program reported an error that no known property of the host or connection explains.
+    /// Whether a program reported an error that no known property of the host or connection explains.
     is_unexplained: bool,
     /// The statements that failed, if the program continued after each and finished.
     failures: Vec<Failure>,
@@ -136,14 +136,14 @@ impl DumpError {
         Self::new(ErrorKind::Interrupted, "the operation was cancelled")
     }
 
-    /// Prefixes the message with what was being done.
+    /// Prefixes the message with the operation that failed.
     #[must_use]
     pub fn context(self, context: impl std::fmt::Display) -> Self {
         let message = format!("{context}: {}", self.message);
         Self { message, ..self }
     }
 
-    /// Appends what to do next.
+    /// Appends advice to the message.
     #[must_use]
     pub fn advise(self, advice: impl std::fmt::Display) -> Self {
         let message = format!("{}; {advice}", self.message);
@@ -172,7 +172,8 @@ impl DumpError {
         }
     }
 
-    /// For test restores: an error that the host does not explain means that the dump is unusable.
+    /// For test restores: turns an error that the host does not explain into `Corrupt`, because the dump is then
+    /// unusable.
     #[must_use]
     pub fn blaming_dump(self) -> Self {
         let kind = if self.is_unexplained {
@@ -183,7 +184,7 @@ impl DumpError {
         Self { kind, ..self }
     }
 
-    /// The error in a program's standard error output, without details, statements and the `hidden` phrases.
+    /// Extracts the error from a program's standard error output, without details, statements and the `hidden` phrases.
     pub(crate) fn from_stderr(program: &str, stderr: &str, hidden: &[String]) -> Option<Self> {
         let mut lines: Vec<String> = stderr.lines().filter_map(error_text).take(LINES_MAX).collect();
         if lines.is_empty() {
@@ -261,7 +262,7 @@ impl From<io::Error> for DumpError {
     }
 }
 
-/// The end of the standard error output that is retained. Warnings can precede the error.
+/// Number of trailing bytes of standard error that are retained. Warnings can precede the error.
 pub(crate) const STDERR_MAX: usize = 1 << 20;
 
 #[cfg(test)]

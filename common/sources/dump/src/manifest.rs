@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 pub const PATH: &str = "/postgres-dump/manifest.json";
 /// The path of the output of `pg_dumpall --globals-only`.
 pub const GLOBALS_PATH: &str = "/postgres-dump/globals.sql";
-/// The largest manifest or globals script that a restore reads.
+/// Maximum size of a manifest or globals script that a restore reads.
 pub const LEN_MAX: usize = 64 << 20;
 pub(crate) const FORMAT: u32 = 1;
 /// The characters of a database name that are percent-encoded in its file name.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-');
 
-/// What a snapshot contains.
+/// Describes the content of a dump snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Manifest {
     /// The version of this layout.
@@ -86,10 +86,10 @@ impl Manifest {
         serde_json::from_slice(bytes).map_err(corrupt)
     }
 
-    /// The database of that name.
+    /// Looks up a database by name.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// `NotFound` if the snapshot has no such database.
     pub fn database(&self, name: &str) -> Result<&Database> {
         self.databases.iter().find(|database| database.name == name).ok_or_else(|| {
             let message = format!("the snapshot has no database {name:?}; list them with `holdfastctl ls` and select one with --database");

@@ -20,7 +20,7 @@ use std::{
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a program may take to cancel its query before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The largest output that is held in memory: a catalog query or a table's definition.
+/// Maximum size of output that is held in memory: the result of a catalog query, or a table's definition.
 const OUTPUT_MAX: u64 = 64 << 20;
 
 /// A program that is ready to run.
@@ -143,7 +143,8 @@ fn supervise(
     }
 }
 
-/// SIGINT makes the programs cancel their queries, so that the server releases their locks at once.
+/// Stops a program with SIGINT, and kills it after a timeout. SIGINT makes it cancel its query, so that the server
+/// releases the locks at once.
 fn stop(child: &mut Child) -> io::Result<ExitStatus> {
     let (group, started) = (Pid::from_child(child), Instant::now());
     // Signals fail only if the group has already exited.

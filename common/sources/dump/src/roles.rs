@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 /// The names among `roles` that the server lacks, except predefined roles.
 ///
 /// # Errors
-/// Those of the server.
+/// If the query fails on the server.
 pub fn missing(client: &Client, roles: &[String]) -> Result<BTreeSet<String>> {
     let existing: BTreeSet<String> = client.query("SELECT json_agg(rolname) FROM pg_roles")?;
     Ok(roles
@@ -22,7 +22,7 @@ pub fn missing(client: &Client, roles: &[String]) -> Result<BTreeSet<String>> {
 /// Creates the `missing` roles in one transaction. Those that `globals` does not define cannot log in.
 ///
 /// # Errors
-/// Those of the server.
+/// If a statement fails on the server.
 pub fn create(client: &Client, missing: &BTreeSet<String>, globals: &[u8]) -> Result<()> {
     let mut script = String::from("BEGIN READ WRITE;\n");
     script.extend(
@@ -40,7 +40,7 @@ pub fn create(client: &Client, missing: &BTreeSet<String>, globals: &[u8]) -> Re
 /// The memberships and settings in `globals` that roles on the server lack, and that [`create`] does not apply.
 ///
 /// # Errors
-/// Those of the server.
+/// If the query fails on the server.
 pub fn not_applied(client: &Client, missing: &BTreeSet<String>, globals: &[u8]) -> Result<Vec<String>> {
     type Pairs = BTreeSet<(String, String)>;
     let (memberships, settings): (Pairs, Pairs) = client.query(

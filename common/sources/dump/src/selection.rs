@@ -1,15 +1,15 @@
-//! Decides which tables' rows are dumped, and finds what would make the dump fail or be unusable.
+//! Decides which tables' rows are dumped, and detects problems that would make the dump fail or be unusable.
 //!
-//! `pg_dump --table` omits partitions, types and functions, so its result often cannot be restored.
-//! Holdfast dumps all definitions and excludes only the rows of the other tables.
+//! `pg_dump --table` omits partitions, types and functions, so its result often cannot be restored. Holdfast dumps all
+//! definitions and excludes only the rows of the other tables.
 
 use crate::{Content, Settings, sql::identifier};
 use serde::Deserialize;
 use std::collections::{BTreeSet, HashMap};
 
-/// The deepest nesting of partitions that is followed.
+/// Maximum nesting depth of partitions that is followed.
 const DEPTH_MAX: usize = 64;
-/// Each omitted table is an argument of `pg_dump`.
+/// Maximum number of omitted tables, because each is an argument of `pg_dump`.
 const OMITTED_MAX: usize = 10_000;
 
 /// The tables and sequences of a database, except those of extensions.
@@ -131,7 +131,7 @@ pub(crate) fn select(relations: &[Relation], settings: &Settings) -> Selection {
     selection
 }
 
-/// `*` matches any text.
+/// Whether `text` matches `pattern`, in which `*` matches any text.
 fn matches(pattern: &str, text: &str) -> bool {
     let Some((prefix, pattern)) = pattern.split_once('*') else {
         return pattern == text;

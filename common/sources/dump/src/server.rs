@@ -13,7 +13,7 @@ use tokio_postgres::config::{Host, SslMode};
 const DEFAULT_SOCKET_DIR: &str = "/var/run/postgresql";
 const DEFAULT_USER: &str = "postgres";
 const DEFAULT_PORT: u16 = 5432;
-/// Long enough for the access tokens of managed services.
+/// Maximum size of a password file; enough for the access tokens of managed services.
 const PASSWORD_MAX: usize = 16 << 10;
 /// The CA bundles of Debian, Red Hat and SUSE. libpq finds them itself only from version 16.
 const SYSTEM_CA_FILES: [&str; 3] = [

@@ -1,4 +1,4 @@
-//! Finds what a restore does to the target beyond the objects that it restores.
+//! Finds the side effects of a restore on the target, beyond the objects that it restores.
 
 use crate::{Client, Result, sql::literal};
 
@@ -35,10 +35,10 @@ pub(crate) fn of_replaced_rows(target: &Client, table: &str) -> Result<Option<St
         .map(|names| format!("foreign keys with an ON UPDATE action can change rows of {names}")))
 }
 
-/// What replacing the database `name` leaves with the previous one.
+/// Notes on the replication slots and subscriptions that stay with the previous database when `name` is replaced.
 ///
 /// # Errors
-/// Those of the server.
+/// If a query fails on the server.
 pub fn of_replaced_database(client: &Client, name: &str) -> Result<Vec<String>> {
     let name = literal(name);
     let slots = names(

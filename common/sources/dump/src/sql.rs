@@ -28,7 +28,8 @@ pub(crate) fn literal(text: &str) -> String {
     )
 }
 
-/// A script line that sends `sql` to the server unchanged. `psql` cannot find a command such as `\!` in it.
+/// A script line that sends `sql` to the server unchanged. It is hex-encoded, so `psql` cannot interpret a command such
+/// as `\!` in it.
 pub(crate) fn verbatim(sql: &[u8], encoding: &str) -> String {
     format!(
         "SELECT pg_catalog.convert_from(pg_catalog.decode('{}', 'hex'), {}) \\gexec\n",

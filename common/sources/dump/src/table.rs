@@ -17,11 +17,11 @@ use holdfast_core::{ErrorKind, HasKind as _};
 use merge::{COUNT, Merge, ROWS};
 use std::io::{BufRead as _, BufReader, BufWriter, Read as _, Write};
 
-/// Longer rows are processed in several parts.
+/// Maximum number of bytes of a row that are processed at once. Longer rows are split into parts.
 pub(crate) const LINE_PART_MAX: u64 = 1 << 20;
 /// Makes the text form of dates exact, and a row filter an error. The client neutralises the other settings.
 const COPY_SETTINGS: &str = "SET DateStyle = ISO; SET row_security = off;\n";
-/// While the restore waits for a lock, the application's sessions queue behind it.
+/// Lock timeout of a restore. While the restore waits for a lock, the application's sessions queue behind it.
 pub(crate) const LOCK_WAIT_MAX: &str = "30s";
 
 /// Which rows to copy, and how.
@@ -43,18 +43,18 @@ pub struct Request {
     pub search_path: Option<String>,
 }
 
-/// What was copied.
+/// The result of a table copy.
 #[derive(Debug)]
 pub struct Outcome {
     /// The table on the target.
     pub table: String,
     /// Whether the table was missing on the target.
     pub is_created: bool,
-    /// The rows that match in the backup.
+    /// Number of matching rows in the backup.
     pub selected: u64,
-    /// The rows that were inserted or overwritten.
+    /// Number of rows that were inserted or overwritten.
     pub written: u64,
-    /// What was not restored.
+    /// Notes on the parts that were not restored.
     pub notes: Vec<String>,
 }
 
@@ -272,12 +272,12 @@ impl TableCopy<'_> {
         }
     }
 
-    fn select(&self, what: &str) -> String {
+    fn select(&self, expressions: &str) -> String {
         let only = if self.table.kind == 'p' { "" } else { "ONLY" };
         let name = self.table.quoted_names().next().unwrap_or_default();
         // The line break ends a comment in the condition.
         format!(
-            "SELECT {what} FROM {only} {name} WHERE ({}\n)",
+            "SELECT {expressions} FROM {only} {name} WHERE ({}\n)",
             self.request.condition.as_deref().unwrap_or("true")
         )
     }
@@ -286,7 +286,8 @@ impl TableCopy<'_> {
         list(self.columns.iter().map(|column| identifier(&column.name)))
     }
 
-    /// Returns the number of rows written. `COMMIT` is sent only after the last row, so any failure rolls back.
+    /// Copies the rows and returns the number written. `COMMIT` is sent only after the last row, so any failure rolls
+    /// back.
     fn run(&self, target: &Client, selected: u64) -> Result<u64> {
         let (name, columns) = (self.destination.quoted(), self.column_list());
         let (before, into, after) = match self.merge() {
@@ -355,7 +356,8 @@ impl TableCopy<'_> {
                 );
                 let (mut rows, mut is_line_start) = (0, true);
                 while input.by_ref().take(LINE_PART_MAX).read_until(b'\n', &mut part)? > 0 {
-                    // Valid rows contain neither. `psql` would run the following lines as commands.
+                    // Valid rows contain neither an end-of-data marker nor NUL. `psql` would run the following lines as
+                    // commands.
                     if (is_line_start && part.starts_with(b"\\.")) || part.contains(&0) {
                         return Err(DumpError::new(
                             ErrorKind::Corrupt,
@@ -372,7 +374,8 @@ impl TableCopy<'_> {
         )
     }
 
-    /// A renamed table gets only the columns, because the names of indexes and sequences may be in use.
+    /// The script that creates the table on the target. A renamed table gets only the columns, because the names of
+    /// indexes and sequences may be in use.
     fn create(&self) -> Result<String> {
         let mut script = String::new();
         if !self.destination.has_schema {
@@ -402,7 +405,8 @@ impl TableCopy<'_> {
             + &verbatim(privileges.as_bytes(), "UTF8"))
     }
 
-    /// Removes what `ALTER DEFAULT PRIVILEGES` on the target has granted on the new table, partitions and sequences.
+    /// The script that revokes the privileges that `ALTER DEFAULT PRIVILEGES` on the target grants on the new table,
+    /// partitions and sequences.
     fn revoke_default_privileges(&self) -> String {
         let mut names = vec![self.destination.quoted()];
         if self.request.rename.is_none() {

@@ -26,12 +26,12 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(3);
 pub(crate) fn stream(
     client: &Client,
     mut process: Process<'_>,
-    yields: bool,
+    yield_to_locks: bool,
     store: impl FnOnce(&mut dyn Read) -> Result<()>,
 ) -> Result<bool> {
     let application = format!("holdfast-{}", JobId::generate());
     process.command.env("PGAPPNAME", &application);
-    let waiting = format!(
+    let waiting_query = format!(
         "SELECT count(*) FROM pg_locks l JOIN pg_stat_activity a ON a.application_name = {} \
          WHERE NOT l.granted AND a.pid = ANY (pg_blocking_pids(l.pid))",
         literal(&application)
@@ -42,21 +42,21 @@ pub(crate) fn stream(
         if blocks.load(Relaxed) != progress.0 {
             progress = (blocks.load(Relaxed), Instant::now());
         }
-        let (limit, what) = if is_queue_full.load(Relaxed) {
+        let (limit, stage) = if is_queue_full.load(Relaxed) {
             (UPLOAD_STALL_MAX, "the upload")
         } else {
             (SILENCE_MAX, "the dump")
         };
         if progress.1.elapsed() > limit {
             let message = format!(
-                "{what} made no progress for {} minutes; the dump was aborted to release its locks",
+                "{stage} made no progress for {} minutes; the dump was aborted to release its locks",
                 limit.as_secs() / 60
             );
             return Err(DumpError::new(ErrorKind::Timeout, message));
         }
         if !has_blocked && polled.elapsed() > LOCK_POLL_INTERVAL {
             has_blocked = client
-                .query::<u64>(&waiting)
+                .query::<u64>(&waiting_query)
                 .inspect_err(|error| tracing::debug!(%error, "cannot check for waiting sessions"))
                 .is_ok_and(|count| count > 0);
             polled = Instant::now();
@@ -64,7 +64,7 @@ pub(crate) fn stream(
                 tracing::warn!("another session is waiting for a lock that the dump holds");
             }
         }
-        if has_blocked && yields {
+        if has_blocked && yield_to_locks {
             let message =
                 "the dump was aborted because another session waited for one of its locks (yield_to_locks)";
             return Err(DumpError::new(ErrorKind::Unavailable, message));

@@ -1,4 +1,4 @@
-//! Reads the selected objects, one page at a time.
+//! Backs up a Kubernetes cluster: lists the selected API objects page by page, and writes them as files.
 
 use crate::{
     Client, ClusterResources, KubeError, Result, Settings,
@@ -30,17 +30,17 @@ pub(crate) const TRANSIENT: [&str; 11] = [
     "resourceslices.resource.k8s.io",
 ];
 
-/// The most objects in a page. Fewer are requested if a page exceeds [`PAGE_BYTES_MAX`].
+/// Maximum number of objects in a page. Fewer are requested if a page exceeds [`PAGE_BYTES_MAX`].
 const PAGE_LEN_MAX: usize = 250;
-/// A parsed page takes about ten times as much memory.
+/// Maximum size of a page. A parsed page takes about ten times as much memory.
 const PAGE_BYTES_MAX: usize = 4 << 20;
-/// The most pages of one list, in case a server never ends it.
+/// Maximum number of pages in one list, in case a server never ends it.
 const PAGES_MAX: usize = 2 * OBJECTS_MAX;
-/// How often a list is restarted because the server has discarded the revision at which it began.
+/// Maximum number of restarts of a list because the server has discarded the revision at which it began.
 const RESTARTS_MAX: usize = 3;
-/// The most gaps in the manifest.
+/// Maximum number of gaps in the manifest.
 const GAPS_MAX: usize = 1000;
-/// The most objects that a note names.
+/// Maximum number of objects that a note lists.
 const LISTED_MAX: usize = 5;
 
 /// Receives the files of a snapshot.
@@ -58,7 +58,7 @@ pub trait Sink {
 /// The result of a backup or check.
 #[derive(Debug, Default)]
 pub struct Summary {
-    /// Whatever could not be read. The snapshot is partial unless this is empty.
+    /// The lists, APIs and objects that could not be read. The snapshot is partial unless this is empty.
     pub gaps: Vec<Gap>,
     /// Limitations that do not make the snapshot partial.
     pub notes: Vec<String>,
@@ -83,7 +83,7 @@ pub fn check(client: &Client, settings: &Settings) -> Result<Summary> {
 struct Reader<'r> {
     client: &'r Client,
     settings: &'r Settings,
-    /// A check has none.
+    /// `None` during a check.
     sink: Option<&'r mut dyn Sink>,
     objects: usize,
     newest: i64,
@@ -188,7 +188,8 @@ impl<'r> Reader<'r> {
         }
     }
 
-    /// The filters are the user's choice, so this does not make the snapshot partial.
+    /// Adds a note on referenced objects that the filters omit. The filters are the user's choice, so the snapshot is
+    /// not partial.
     fn note_omitted_references(&mut self) {
         let mut omitted = self.needed.difference(&self.provided);
         let listed: Vec<_> = omitted
@@ -270,7 +271,8 @@ impl<'r> Reader<'r> {
         }
     }
 
-    /// The pages of a list show one revision. If that expires, the objects read so far are discarded.
+    /// Reads one list. Its pages show a single revision; if that expires, the objects read so far are discarded and the
+    /// list restarts.
     fn read_list(&mut self, resource: &Resource, namespace: Option<&str>) -> Outcome<()> {
         let (start, mut restarts) = (self.objects, 0);
         loop {
@@ -313,7 +315,7 @@ impl<'r> Reader<'r> {
                 _ => return Err(Failure::refused("the response is not a list")),
             };
             for mut object in objects {
-                // Lists of built-in resources omit both.
+                // Items in lists of built-in resources omit these two fields.
                 object::set(&mut object, "", "apiVersion", resource.api_version.as_str());
                 object::set(&mut object, "", "kind", resource.kind.as_str());
                 self.store(&resource.name, object)?;
@@ -390,7 +392,8 @@ impl<'r> Reader<'r> {
         }
     }
 
-    /// These objects are needed for a restore, so they are exempt from `resources` and `selector`.
+    /// Reads the namespaces, definitions and volumes that a restore needs. They are exempt from `resources` and
+    /// `selector`.
     fn read_related(&mut self) -> Result<()> {
         for related in std::mem::take(&mut self.related) {
             let (resource, name) = (related.0, &related.1);

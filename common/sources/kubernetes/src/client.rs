@@ -17,11 +17,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The limit of a response with one object.
+/// Maximum size of a response with one object.
 pub(crate) const RESPONSE_MAX: usize = 16 << 20;
 /// How often a wait checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Attempts after a connection error or an unavailable backend, and while the server throttles requests.
+/// Maximum numbers of attempts: after a connection error or an unavailable backend, and while the server throttles
+/// requests.
 const ATTEMPTS_MAX: u32 = 3;
 const THROTTLED_ATTEMPTS_MAX: u32 = 8;
 /// The pause before the second attempt. It doubles each time.
@@ -88,7 +89,7 @@ impl Client {
         parse(&self.request(method, url, body.to_string().as_bytes(), RESPONSE_MAX)?)
     }
 
-    /// A response above `max` is reported as status 413.
+    /// Sends a request with retries, and returns the body. A response larger than `max` is reported as status 413.
     pub(crate) fn request(&self, method: &str, url: &str, body: &[u8], max: usize) -> Outcome<Vec<u8>> {
         let mut attempt = 1;
         loop {

@@ -25,7 +25,7 @@ impl ClusterConfig {
     /// Checks that exactly one way to connect is set.
     ///
     /// # Errors
-    /// `Invalid`.
+    /// `Invalid` if none or both are set, or the kubeconfig path is relative.
     pub fn check(&self) -> Result<()> {
         match (&self.kubeconfig, self.in_cluster, &self.context) {
             (Some(path), false, _) if path.is_absolute() => Ok(()),

@@ -9,9 +9,9 @@ pub type Result<T, E = KubeError> = std::result::Result<T, E>;
 /// The result of a request whose refusal concerns only one object or list.
 pub(crate) type Outcome<T> = Result<T, Failure>;
 
-/// The invalid fields that a summary names.
+/// Maximum number of invalid fields that a summary lists.
 const FIELDS_MAX: usize = 3;
-/// Characters that are reported of a server's message, and of a name within it.
+/// Maximum numbers of characters that are reported of a server's message, and of a name within it.
 const MESSAGE_LEN_MAX: usize = 400;
 const NAME_LEN_MAX: usize = 100;
 
@@ -54,9 +54,9 @@ impl HasKind for KubeError {
 }
 
 pub(crate) enum Failure {
-    /// Other requests may still succeed.
+    /// Only this request failed; others may still succeed.
     Refused(Refusal),
-    /// The whole operation ends.
+    /// The whole operation must stop.
     Fatal(KubeError),
 }
 

@@ -12,7 +12,7 @@ use std::borrow::Cow;
 
 /// The snapshot's only tree.
 pub const ROOT: &str = "/kubernetes";
-/// The most objects in a snapshot. Their paths are held in memory.
+/// Maximum number of objects in a snapshot. Their paths are held in memory.
 pub const OBJECTS_MAX: usize = 200_000;
 /// The size limit of one file. By default, the API server accepts objects of up to 3 MiB.
 pub const FILE_MAX: usize = 32 << 20;
@@ -20,9 +20,9 @@ pub const FILE_MAX: usize = 32 << 20;
 pub(crate) const MANIFEST: &str = "manifest.json";
 pub(crate) const FORMAT: u32 = 1;
 
-/// With `.yaml`, this is the limit of common file systems.
+/// Maximum length of an object name in a file name. With `.yaml`, it reaches the limit of common file systems.
 const NAME_MAX: usize = 250;
-/// The bytes of a longer name that precede its hash.
+/// Number of bytes of a longer name that are kept before its hash.
 const NAME_PREFIX: usize = 200;
 
 /// The description of a snapshot.
@@ -31,19 +31,20 @@ pub(crate) struct Manifest {
     pub format: u32,
     pub server_version: String,
     pub objects: usize,
-    /// The source selected namespaces, so others may depend on its cluster-scoped objects.
+    /// Whether the source selected only some namespaces. Other namespaces may then depend on the snapshot's
+    /// cluster-scoped objects.
     #[serde(default)]
     pub selects_namespaces: bool,
-    /// Whatever could not be read.
+    /// The lists, APIs and objects that could not be read.
     pub gaps: Vec<Gap>,
 }
 
 /// A list, API or object that could not be read.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Gap {
-    /// Its name.
+    /// The name of the list, API or object.
     pub subject: String,
-    /// The reason.
+    /// Why it could not be read.
     pub reason: String,
 }
 
@@ -70,7 +71,8 @@ pub(crate) fn parse(path: &str) -> Option<(Option<&str>, &str)> {
     }
 }
 
-/// Object names cannot contain `%`, so a shortened name never equals another object's name.
+/// Converts a name to a file name, shortening it with a hash if necessary. Object names cannot contain `%`, so a
+/// shortened name never equals another object's name.
 fn file_name(name: &str, max: usize) -> Cow<'_, str> {
     if name.len() <= max && !name.contains(['/', '\0', '%']) {
         return name.into();

@@ -137,7 +137,7 @@ pub(crate) fn has_condition(object: &Value, name: &str) -> bool {
     items(object, "/status/conditions").iter().any(is_met)
 }
 
-/// A volume or claim whose deletion is postponed for as long as it is in use.
+/// Whether the object is a volume or claim whose deletion is postponed for as long as it is in use.
 pub(crate) fn is_deletion_postponed(resource: &str, object: &Value) -> bool {
     matches!(resource, VOLUMES | CLAIMS) && is_terminating(object) && object["status"]["phase"] == "Bound"
 }

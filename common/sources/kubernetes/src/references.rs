@@ -1,4 +1,5 @@
-//! Finds the objects that an object needs. The server accepts most objects without them.
+//! Finds the objects that an object refers to and needs. The API server accepts most objects even if their references
+//! are missing.
 
 use crate::object::{CLAIMS, Identity, items, text};
 use serde_json::Value;
@@ -11,7 +12,7 @@ const ROLES: &str = "roles.rbac.authorization.k8s.io";
 /// The namespaced resources that [`of`] returns.
 pub(crate) const NAMESPACED: [&str; 6] = [SECRETS, CONFIG_MAPS, ACCOUNTS, CLAIMS, SERVICES, ROLES];
 const POD_TEMPLATES: [&str; 2] = ["/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
-/// The most replicas of a `StatefulSet` whose claims are listed.
+/// Maximum number of replicas of a `StatefulSet` whose claims are listed.
 const REPLICAS_MAX: u64 = 100;
 
 /// Pairs of a resource and a name.

@@ -31,7 +31,8 @@ pub struct Settings {
     /// A label selector, in the syntax of `kubectl get --selector`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// Defaults to `related` if `namespaces` is set, and to `all` otherwise.
+    /// Which cluster-scoped objects are backed up. Defaults to `related` if `namespaces` is set, and to `all`
+    /// otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_resources: Option<ClusterResources>,
 }
@@ -44,7 +45,7 @@ pub enum ClusterResources {
     All,
     /// The definitions of the selected custom resources, and the volumes of the selected claims.
     Related,
-    /// No others.
+    /// No other cluster-scoped objects.
     None,
 }
 
@@ -52,7 +53,7 @@ impl Settings {
     /// Checks the names and patterns.
     ///
     /// # Errors
-    /// `Invalid`.
+    /// `Invalid` for a malformed namespace or pattern.
     pub fn check(&self) -> Result<()> {
         for namespace in self.namespaces.iter().chain(&self.exclude_namespaces) {
             check_namespace(namespace)?;

@@ -2,11 +2,13 @@
 
 use serde_json::Value;
 
-/// The emitter cannot be asked for quotes, but it uses them for a string with control characters.
+/// A prefix that forces a string to be quoted, and is removed afterwards. The emitter has no option for quotes, but
+/// uses them for a string with control characters.
 const MARK: &str = "\u{1}\u{2}";
 const EMITTED_MARK: &str = r#""\x01\x02"#;
 
-/// Falls back to JSON, which is also valid YAML, if the text would not be read back exactly.
+/// Converts an object to YAML. Falls back to JSON, which is also valid YAML, if the text would not be read back
+/// exactly.
 pub(crate) fn to_text(object: &Value) -> String {
     serde_norway::to_string(&marked(object))
         .ok()
@@ -15,12 +17,13 @@ pub(crate) fn to_text(object: &Value) -> String {
         .unwrap_or_else(|| format!("{object:#}\n"))
 }
 
-/// The parser's error is dropped, because it can quote values.
+/// Parses JSON or YAML. The parser's error is dropped, because it can quote values.
 pub(crate) fn parse(text: &[u8]) -> Option<Value> {
     (serde_json::from_slice(text).ok()).or_else(|| serde_norway::from_slice(text).ok())
 }
 
-/// Marks the strings that YAML 1.1, which `kubectl` reads, takes for another type. The JSON parser limits the depth.
+/// Marks the strings that YAML 1.1, which `kubectl` reads, would parse as another type. The JSON parser limits the
+/// recursion depth.
 fn marked(value: &Value) -> Value {
     let mark = |text: &String| {
         let is_word = ["y", "n", "yes", "no", "on", "off", "<<"]

@@ -1,4 +1,4 @@
-//! One generation of a log: the bytes written between two rotations, whichever file holds them now.
+//! Tracks and reads one generation of a log: the bytes written between two rotations, in whichever file they are now.
 
 use crate::{
     file::{Encoding, File, Files, ReadError, Role, Stamp},
@@ -7,32 +7,34 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::{ops::Range, time::Duration};
 
-/// Most bytes read at once.
+/// Maximum number of bytes read at once.
 const CHUNK_LEN: usize = 256 << 10;
-/// How long an unfinished last line waits for its end.
+/// How long to wait for the rest of an unfinished last line.
 const PARTIAL_LINE_WAIT: Duration = Duration::from_secs(5);
-/// A file that starts with this many NUL bytes was truncated under a program that does not append.
+/// A file that starts with this many NUL bytes has a hole: it was truncated while a program wrote to it without
+/// `O_APPEND`.
 const HOLE_MIN: usize = 4096;
 
-/// The order of the fields is part of the stored cursor.
+/// The read state of one generation of a log. The order of the fields is part of the stored cursor.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub position: Position,
     /// The file that held the content when it was last seen.
     pub stamp: Stamp,
-    /// That file had the log's own name.
+    /// Whether that file had the log's own name.
     pub is_current: bool,
-    /// That file has been read to its end.
+    /// Whether that file has been read to its end.
     pub is_drained: bool,
-    /// Nothing more is expected, so the file may disappear.
+    /// Whether no more data is expected, so that the file may disappear.
     pub is_complete: bool,
-    /// The file repeats data that was stored from another file.
+    /// Whether the file repeats data that was stored from another file.
     pub is_copy: bool,
     is_in_hole: bool,
-    /// The file was drained and had settled when it was last seen by this process.
+    /// Whether the file was drained and had settled when this process last saw it.
     #[serde(skip)]
     pub is_idle: bool,
-    /// The content was copied from the current file, so its last line can only continue in the next generation.
+    /// Whether the content was copied from the current file, so that its last line can only continue in the next
+    /// generation.
     #[serde(skip)]
     is_cut_off: bool,
 }
@@ -41,7 +43,7 @@ pub(crate) struct Entry {
 pub(crate) struct Chunk {
     buffer: Vec<u8>,
     data: Range<usize>,
-    /// How far the position moved.
+    /// Number of bytes by which the position advanced.
     pub consumed: usize,
 }
 
@@ -73,7 +75,7 @@ impl Entry {
         self.settle(file);
     }
 
-    /// Updates what follows from having read the file to its end.
+    /// Updates `is_idle` and `is_complete`, which depend on whether the file has been read to its end.
     pub fn settle(&mut self, file: &File) {
         // Content beyond the listed size was written after the listing, however idle the file was before.
         let is_settled = file.is_settled() && !(file.is_plain() && self.position.offset > file.stamp.size);

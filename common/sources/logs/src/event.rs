@@ -13,14 +13,14 @@ const RESUMED: u8 = 4;
 #[error("the stored {0} is damaged or was written by a newer version")]
 pub struct FormatError(pub(crate) &'static str);
 
-/// Something that the agent observed.
+/// An event that the agent observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event<'a> {
     /// The next bytes of a log.
     Data {
         /// The absolute path of the current file, even if the bytes were read from a rotated one.
         log: &'a [u8],
-        /// Usually whole lines.
+        /// The data, usually whole lines.
         bytes: &'a [u8],
     },
     /// One entry of the systemd journal, in its export format.
@@ -29,7 +29,7 @@ pub enum Event<'a> {
     Gap {
         /// The log's path, or [`journald::NAME`](crate::journald::NAME).
         log: &'a [u8],
-        /// What happened.
+        /// Why data may be missing.
         reason: GapReason,
         /// When the log was last checked, in Unix milliseconds; 0 if never.
         since: u64,
@@ -74,7 +74,8 @@ impl GapReason {
         Self::Unreachable,
     ];
 
-    /// False for a truncation, which is routine with `copytruncate` and usually loses nothing.
+    /// Whether the gap counts as data loss. A truncation does not, because it is routine with `copytruncate` and
+    /// usually loses nothing.
     #[must_use]
     pub fn is_loss(self) -> bool {
         self != Self::Truncated

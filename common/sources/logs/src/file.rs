@@ -20,14 +20,14 @@ pub struct Stamp {
     pub modified: i64,
 }
 
-/// What a file is to its log.
+/// The role of a file in its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It has the log's own name.
+    /// The file has the log's own name.
     Current,
-    /// It has the name of a rotated copy.
+    /// The file has the name of a rotated copy.
     Rotated,
-    /// It was deleted or moved away, but is still open.
+    /// The file was deleted or moved away, but is still open.
     Detached,
 }
 
@@ -47,11 +47,11 @@ pub enum Encoding {
 /// A regular file at the time of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct File {
-    /// Identifies it to [`Files`].
+    /// Identifies the file to [`Files`].
     pub key: FileKey,
     /// Its name without the directory.
     pub name: Vec<u8>,
-    /// What it is to its log.
+    /// Its role in its log.
     pub role: Role,
     /// How it is compressed.
     pub encoding: Encoding,
@@ -71,7 +71,7 @@ impl File {
     }
 }
 
-/// The files of every log. The names of one directory must have existed at the same time.
+/// The files of every log. The names listed for one directory must all have existed at the same moment.
 #[derive(Debug, Default)]
 pub struct Listing {
     /// The files by the path of their log.

@@ -8,7 +8,7 @@ use std::io::{self, BufRead, Read as _};
 /// The name that stands for the journal where a log's path is expected.
 pub const NAME: &[u8] = b"journald";
 
-/// A longer value, such as a core dump, is cut.
+/// Maximum length of a value. A longer one, such as a core dump, is truncated.
 const VALUE_MAX: usize = 128 << 10;
 /// Fields that would make an entry larger than this are omitted.
 const ENTRY_MAX: usize = 256 << 10;
@@ -27,7 +27,7 @@ const UNIT_FIELDS: [&[u8]; 4] = [
 pub struct Entry {
     /// The entry in the export format.
     pub bytes: Vec<u8>,
-    /// Some of its data was dropped.
+    /// Whether some of the entry's data was dropped.
     pub is_shortened: bool,
 }
 
@@ -41,9 +41,9 @@ pub fn read_entry(input: &mut impl BufRead) -> io::Result<Option<Entry>> {
         let mut line = Vec::new();
         let limit = (NAME_MAX + VALUE_MAX + 2) as u64;
         input.by_ref().take(limit).read_until(b'\n', &mut line)?;
-        let is_whole = line.pop_if(|byte| *byte == b'\n').is_some();
+        let has_newline = line.pop_if(|byte| *byte == b'\n').is_some();
         if line.is_empty() {
-            match (is_whole, entry.bytes.is_empty()) {
+            match (has_newline, entry.bytes.is_empty()) {
                 (false, true) => return Ok(None),
                 (false, false) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 (true, true) => continue,
@@ -54,14 +54,14 @@ pub fn read_entry(input: &mut impl BufRead) -> io::Result<Option<Entry>> {
         if equals.unwrap_or(line.len()) > NAME_MAX {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let is_cut = match equals {
+        let is_truncated = match equals {
             Some(at) => {
-                if !is_whole {
+                if !has_newline {
                     input.skip_until(b'\n')?;
                 }
-                let is_cut = !is_whole || line.len() > at + 1 + VALUE_MAX;
+                let is_truncated = !has_newline || line.len() > at + 1 + VALUE_MAX;
                 line.truncate(at + 1 + VALUE_MAX);
-                is_cut
+                is_truncated
             }
             None => read_binary_value(input, &mut line)?,
         };
@@ -70,13 +70,14 @@ pub fn read_entry(input: &mut impl BufRead) -> io::Result<Option<Entry>> {
         if fits {
             entry.bytes.extend_from_slice(&line);
         }
-        entry.is_shortened |= is_cut || !fits;
+        entry.is_shortened |= is_truncated || !fits;
     }
     entry.bytes.push(b'\n');
     Ok(Some(entry))
 }
 
-/// Appends the length and value to a field's name. Returns whether the value was cut.
+/// Reads a binary value, and appends its length and bytes to the name in `field`. Returns whether the value was
+/// truncated.
 fn read_binary_value(input: &mut impl BufRead, field: &mut Vec<u8>) -> io::Result<bool> {
     let (mut len, mut newline) = ([0; 8], [0]);
     input.read_exact(&mut len)?;

@@ -1,4 +1,4 @@
-//! Log sources: which bytes of which files to store next, and the format in which they are stored.
+//! The logic of log sources: decides which bytes of which files to store next, and defines their stored format.
 //!
 //! This crate performs no I/O and reads no clock. The agent supplies listings and file content through [`Files`].
 

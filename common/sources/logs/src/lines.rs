@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// A longer line is returned in pieces.
 const LINE_MAX: usize = 1 << 20;
-/// Most bytes in the unfinished lines of all logs.
+/// Maximum total size of the unfinished lines of all logs.
 const PENDING_MAX: usize = 16 << 20;
 
 /// A line with its newline, or a piece without one.

@@ -16,7 +16,7 @@ use std::{cmp::Reverse, collections::BTreeSet};
 /// Equal content of this length identifies a current file even if its inode has changed.
 const DISTINCTIVE_LEN: u64 = 1024;
 
-/// What is remembered about a log between rounds. It is not stored.
+/// Matching state that is kept for a log between rounds. It is not stored.
 #[derive(Default)]
 pub(crate) struct Memory {
     /// Entries whose file was not found. A later listing must confirm that.
@@ -36,7 +36,7 @@ pub(crate) struct Matched {
     pub refused: usize,
 }
 
-/// A file whose content is the start of another file's.
+/// A file whose content is a prefix of another file's.
 struct Duplicate {
     file: usize,
     original: usize,
@@ -68,11 +68,12 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// `is_watched` tells whether the log was matched a moment ago. The result has at most `room` entries more.
+    /// Matches the known entries to the listed files, and adds at most `free_slots` entries. `is_watched` means that
+    /// the log was also matched a moment ago.
     ///
     /// # Errors
     /// `Changed` or `Damaged` if a later listing is needed to decide.
-    pub fn run(mut self, is_watched: bool, room: usize) -> Result<Matched, ReadError> {
+    pub fn run(mut self, is_watched: bool, free_slots: usize) -> Result<Matched, ReadError> {
         let listed = self.listed;
         let is_listed = |stamp: &Stamp| listed.iter().any(|file| file.stamp == *stamp);
         self.memory.ends.retain(|(stamp, _)| is_listed(stamp));
@@ -80,14 +81,15 @@ impl<'a> Matcher<'a> {
         self.match_inodes()?;
         self.match_compressed()?;
         let (candidates, duplicates) = self.classify()?;
-        // An entry from which nothing was read matches any file with the same first lines, so it chooses last.
+        // An entry from which nothing was read matches any file with the same first lines, so such entries are matched
+        // last.
         for is_read in [true, false] {
             self.match_content(&candidates, is_read)?;
             self.match_current(candidates.is_empty(), is_read)?;
             self.match_shorter(&candidates, is_read)?;
         }
         self.confirm_missing()?;
-        let matched = self.finish(&candidates, duplicates, is_watched, room)?;
+        let matched = self.finish(&candidates, duplicates, is_watched, free_slots)?;
         self.memory.missing.clear();
         Ok(matched)
     }
@@ -229,7 +231,8 @@ impl<'a> Matcher<'a> {
         Ok(())
     }
 
-    /// `trusts_stamp` is false if a copy was found, since the truncation may have followed the listing.
+    /// Finds the entry of the current file. `trusts_stamp` is false if a copy was found, since the truncation may have
+    /// followed the listing.
     fn match_current(&mut self, trusts_stamp: bool, is_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
         let Some(at) = self.current().filter(|at| self.is_free(*at)) else {
@@ -283,7 +286,8 @@ impl<'a> Matcher<'a> {
         Ok(())
     }
 
-    /// A file may have been copied and truncated after the listing, so one listing does not prove a loss.
+    /// Fails with `Changed` the first time that an entry has no file. The file may have been copied and truncated after
+    /// the listing, so one listing does not prove a loss.
     fn confirm_missing(&mut self) -> Result<(), ReadError> {
         let mut result = Ok(());
         for index in self.unmatched() {
@@ -301,7 +305,7 @@ impl<'a> Matcher<'a> {
         candidates: &[usize],
         duplicates: Vec<Duplicate>,
         is_watched: bool,
-        room: usize,
+        free_slots: usize,
     ) -> Result<Matched, ReadError> {
         let (known, listed) = (self.known, self.listed);
         let new: Vec<usize> = candidates
@@ -320,7 +324,7 @@ impl<'a> Matcher<'a> {
         }
         let mut added = new.clone();
         added.extend(self.current().filter(|at| self.is_free(*at)));
-        let limit = known.len() + room;
+        let limit = known.len() + free_slots;
         let refused = (entries.len() + added.len()).saturating_sub(limit);
         let mut gaps = self.gaps(new.len().saturating_sub(refused), &duplicates, is_watched);
         entries.extend(added[refused..].iter().map(|at| (Entry::default(), *at)));
@@ -358,7 +362,7 @@ impl<'a> Matcher<'a> {
         })
     }
 
-    /// What may have been lost, given the number of new rotated files.
+    /// The reasons why data may have been lost, given the number of new rotated files.
     fn gaps(&self, new: usize, duplicates: &[Duplicate], is_watched: bool) -> BTreeSet<GapReason> {
         let current = self.current();
         let mut gaps = BTreeSet::new();
@@ -391,8 +395,8 @@ impl<'a> Matcher<'a> {
         gaps
     }
 
-    /// Whether a rotated file was read to its end, and a compressed copy that ends there has its own entry. Its
-    /// entry needs no file, and must not claim another one that has the same first lines.
+    /// Whether a rotated file was read to its end, and a compressed copy that ends there has its own entry. The rotated
+    /// file's entry then needs no file, and must not claim another one that has the same first lines.
     fn is_compressed_whole(&self, entry: &Entry) -> bool {
         let is_copy = |(other, found): (&Entry, &Option<(usize, Position)>)| {
             other.is_copy
@@ -402,6 +406,7 @@ impl<'a> Matcher<'a> {
         !entry.is_current && entry.is_drained && self.known.iter().zip(&self.found).any(is_copy)
     }
 
+    /// Whether the listed file at index `at` has the content that `entry` has seen.
     fn holds(&mut self, at: usize, entry: &Entry) -> Result<bool, ReadError> {
         let file = &self.listed[at];
         if_finished(entry.position.is_in(self.files, file), file, false)
@@ -428,6 +433,7 @@ impl<'a> Matcher<'a> {
         indexes
     }
 
+    /// The entries without a file from which data has been read, or has not, depending on `is_read`.
     fn unmatched_that(&self, is_read: bool) -> Vec<usize> {
         let mut indexes = self.unmatched();
         indexes.retain(|at| (self.known[*at].position.offset > 0) == is_read);
@@ -460,7 +466,7 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// Replaces the result for a damaged file.
+/// Replaces a `Damaged` error with `otherwise`.
 fn if_intact<T>(result: Result<T, ReadError>, otherwise: T) -> Result<T, ReadError> {
     match result {
         Err(ReadError::Damaged) => Ok(otherwise),
@@ -468,7 +474,7 @@ fn if_intact<T>(result: Result<T, ReadError>, otherwise: T) -> Result<T, ReadErr
     }
 }
 
-/// Like [`if_intact`], but keeps the error while the file may still be growing.
+/// Like [`unless_damaged`], but keeps the error while the file may still be growing.
 fn if_finished<T>(result: Result<T, ReadError>, file: &File, otherwise: T) -> Result<T, ReadError> {
     if file.is_settled() {
         if_intact(result, otherwise)

@@ -15,9 +15,9 @@ const EXTENSIONS: [(&[u8], Encoding); 10] = [
     (b".Z", Encoding::Unsupported),
 ];
 
-/// Most digits of a rotation number, as in `app.log.12`.
+/// Maximum number of digits in a rotation number, as in `app.log.12`.
 const NUMBER_DIGITS_MAX: usize = 5;
-/// Fewest digits of a date, as in `app.log-202603`.
+/// Minimum number of digits in a date, as in `app.log-202603`.
 const DATE_DIGITS_MIN: usize = 6;
 
 /// The name of the log that a file belongs to, if any.
@@ -60,12 +60,13 @@ pub(crate) fn rotation_number(name: &[u8]) -> u32 {
     split_marker(split_encoding(name).0).map_or(0, |marked| marked.number)
 }
 
+/// A file name, split into the name of its log and a rotation number or date.
 struct Marked {
     log: Vec<u8>,
     number: u32,
-    /// The name is unlikely to be anything but a rotated file.
+    /// Whether the name is unlikely to be anything but a rotated file.
     is_certain: bool,
-    /// A number stands before the extension.
+    /// Whether the number precedes the extension.
     is_numbered_inside: bool,
 }
 

@@ -12,7 +12,7 @@ const PADDING_MIN: usize = 4;
 const PROBE_LEN: usize = 4096;
 /// Bytes read at once to search for the end of the content.
 const SEARCH_LEN: usize = 256 << 10;
-/// The least time between two searches of a current file's padding. Until then, its content ends at the first new NUL
+/// Minimum time between two searches of a current file's padding. Until then, its content ends at the first new NUL
 /// byte, because another thread of the writer may still fill that space.
 const SEARCH_INTERVAL_MS: u64 = 30_000;
 
@@ -28,7 +28,7 @@ pub(crate) struct ContentEnds {
 struct End {
     len: u64,
     is_padded: bool,
-    /// The file when it was last searched from its end, and the time of that search.
+    /// The file's stamp and role when it was last searched from its end, and the time of that search.
     searched: (Stamp, Role),
     searched_at: u64,
     /// When `len` of a padded file was last seen to change.

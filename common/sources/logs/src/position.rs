@@ -3,14 +3,14 @@
 use crate::file::{File, Files, ReadError};
 use serde::{Deserialize, Serialize};
 
-/// Bytes hashed at the start of a file and before the offset.
+/// Number of bytes hashed at the start of a file, and before the offset.
 const WINDOW: usize = 1024;
 /// Bytes kept verbatim, to recognise a copy that is shorter than the hashed start.
 const PREFIX_LEN: usize = 64;
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
-    /// Everything before it has been stored.
+    /// All content before this offset has been stored.
     pub offset: u64,
     head_len: u16,
     head: u64,
@@ -20,14 +20,14 @@ pub(crate) struct Position {
 }
 
 impl Position {
-    /// The start of a file.
+    /// The position at the start of a file.
     pub fn start(files: &mut dyn Files, file: &File) -> Result<Self, ReadError> {
         let mut position = Self::default();
         position.extend_head(&files.read(file, 0, WINDOW)?);
         Ok(position)
     }
 
-    /// The end of a file.
+    /// The position at the end of a file.
     pub fn end(files: &mut dyn Files, file: &File) -> Result<Self, ReadError> {
         let mut position = Self {
             offset: files.content_len(file)?,
@@ -39,7 +39,7 @@ impl Position {
         Ok(position)
     }
 
-    /// How much of the content has been seen. A position without any matches every file.
+    /// Number of content bytes that have been seen. A position that has seen none matches every file.
     pub fn known_len(&self) -> u64 {
         self.offset.max(self.head_len.into())
     }
@@ -58,7 +58,7 @@ impl Position {
         Ok(len == 0 || hash(&files.read(file, start, len)?) == self.tail)
     }
 
-    /// The position in a copy that was made before the last of the content was written, if `file` is one.
+    /// If `file` is a copy that was made before all of the seen content was written, returns the position in that copy.
     pub fn in_shorter_copy(&self, files: &mut dyn Files, file: &File) -> Result<Option<Self>, ReadError> {
         if self.prefix.is_empty() {
             return Ok(None);
@@ -67,7 +67,11 @@ impl Position {
         let starts_alike = if head.len() == usize::from(self.head_len) {
             hash(&head) == self.head
         } else {
-            !head.is_empty() && head.iter().zip(&self.prefix).all(|(theirs, ours)| theirs == ours)
+            !head.is_empty()
+                && head
+                    .iter()
+                    .zip(&self.prefix)
+                    .all(|(copied, original)| copied == original)
         };
         if !starts_alike {
             return Ok(None);
@@ -105,7 +109,7 @@ impl Position {
         len == 0 || buffer.get(..len).is_some_and(|window| hash(window) == self.tail)
     }
 
-    /// Moves on by `len` bytes. `buffer` was read from the start of the window and includes them.
+    /// Advances by `len` bytes. `buffer` was read from the start of the window and includes them.
     pub fn advance(&mut self, buffer: &[u8], len: usize) {
         let (start, window) = self.window();
         if start == 0 {

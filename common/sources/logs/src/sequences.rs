@@ -5,20 +5,20 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Most sequences that are remembered. Each takes up to 19 bytes of the cursor.
+/// Maximum number of sequences that are remembered. Each takes up to 19 bytes of the cursor.
 const SEQUENCES_MAX: usize = 512;
-/// The most recent sequences, which are remembered even if no file is known for them.
+/// Number of most recent sequences that are remembered even if no file is known for them.
 const RECENT_SEQUENCES: usize = 8;
 const BOOTS_MAX: usize = 4;
 
 /// How an entry of the systemd journal relates to those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Continuity {
-    /// It is the entry at which `journalctl` was started, and has been stored.
+    /// The entry is the one at which `journalctl` was started, and has already been stored.
     Repeated,
-    /// Nothing is known to be missing before it.
+    /// No entries are known to be missing before this one.
     Next,
-    /// Entries before it may be missing.
+    /// Entries before this one may be missing.
     AfterGap,
 }
 

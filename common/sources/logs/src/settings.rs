@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 /// The name of this source kind in documents and the catalog.
 pub const KIND: &str = "logs";
 
-/// Most patterns or units in one list.
+/// Maximum number of patterns or units in one list.
 const LIST_MAX: usize = 64;
-/// Longest pattern, directory or unit name.
+/// Maximum length of a pattern, directory or unit name.
 const TEXT_MAX: usize = 1024;
 const UNIT_TYPES: [&str; 11] = [
     "service",

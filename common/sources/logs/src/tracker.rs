@@ -1,4 +1,4 @@
-//! The positions in all files of a source, and the rounds that advance them.
+//! Tracks the read positions in all files of a log source, and advances them in rounds.
 
 use crate::{
     entry::Entry,
@@ -11,12 +11,13 @@ use crate::{
 use serde_bytes::{ByteBuf, Bytes};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Most files of one source, rotated ones included. With `NAMES_LEN_MAX`, it keeps the cursor below 256 KiB.
+/// Maximum number of files of one source, including rotated ones. With `NAMES_LEN_MAX`, it keeps the cursor below 256
+/// KiB.
 pub const FILES_MAX: usize = 1000;
 /// A longer time between two rounds counts as a pause.
 pub const PAUSE_MIN_MS: u64 = 10_000;
 
-/// Most bytes in the paths of all logs.
+/// Maximum total length of the paths of all logs.
 const NAMES_LEN_MAX: usize = 96 << 10;
 /// A round stops reading after this many bytes, which keeps its record below 1 MiB.
 const ROUND_LEN: usize = 512 << 10;
@@ -27,7 +28,7 @@ const CURSOR_VERSION: u8 = 1;
 pub struct Gap {
     /// The log's path.
     pub log: Vec<u8>,
-    /// What happened.
+    /// Why data may be missing.
     pub reason: GapReason,
     /// When the log was last checked; 0 if never.
     pub since: u64,
@@ -42,11 +43,11 @@ pub struct Round {
     pub gaps: Vec<Gap>,
     /// Descriptions of files that could not be read.
     pub errors: Vec<String>,
-    /// Files that are not followed because of [`FILES_MAX`].
+    /// Number of files that are not followed because of [`FILES_MAX`].
     pub refused: usize,
     /// An estimate of the bytes that remain to be read.
     pub backlog: u64,
-    /// The round stopped early, so the next one should follow at once.
+    /// Whether the round stopped early, so that the next one should follow at once.
     pub has_more: bool,
     read_len: usize,
 }
@@ -69,7 +70,7 @@ struct Log {
     memory: Memory,
     /// When this process last matched its files.
     checked_at: Option<u64>,
-    /// Its directory is missing, and the gap has been recorded.
+    /// Whether the log's directory is missing and the gap has been recorded.
     is_unreachable: bool,
 }
 
@@ -79,7 +80,7 @@ pub struct Tracker {
     /// The cursor of the last entry that was read from the systemd journal.
     pub journal_cursor: Option<String>,
     sequences: Sequences,
-    /// The next entry of the journal must be the one at `journal_cursor`.
+    /// Whether the next journal entry must be the one at `journal_cursor`.
     is_journal_resuming: bool,
     logs: BTreeMap<Vec<u8>, Log>,
     content_ends: ContentEnds,
@@ -216,7 +217,7 @@ impl Tracker {
         self.content_ends = ends;
     }
 
-    /// The logs in `changed` wait for the next listing.
+    /// Like `advance`, for a listing without padding. The logs in `changed` wait for the next listing.
     fn advance_measured(
         &mut self,
         files: &mut dyn Files,
@@ -261,7 +262,7 @@ impl Tracker {
         }
     }
 
-    /// How many more files a log may have.
+    /// The number of files that a log may still add.
     fn room(&self, name: &[u8]) -> usize {
         if !self.follows(name) && self.logs.keys().map(Vec::len).sum::<usize>() + name.len() > NAMES_LEN_MAX {
             return 0;
@@ -310,14 +311,14 @@ impl Tracker {
         now: u64,
         round: &mut Round,
     ) -> Option<Vec<&'l File>> {
-        let room = self.room(name);
-        if room == 0 && !self.follows(name) {
+        let free_slots = self.room(name);
+        if free_slots == 0 && !self.follows(name) {
             round.refused += listed.len();
             return None;
         }
         let mut log = self.logs.remove(name).unwrap_or_default();
         let is_watched = log.checked_at.is_some_and(|at| now.abs_diff(at) < PAUSE_MIN_MS);
-        let result = Matcher::new(files, listed, &log.entries, &mut log.memory).run(is_watched, room);
+        let result = Matcher::new(files, listed, &log.entries, &mut log.memory).run(is_watched, free_slots);
         let assigned = match result {
             Ok(matched) => {
                 for reason in matched.gaps {

@@ -1,8 +1,8 @@
-//! `global/pg_control`: what a cluster is, and how far its files have come.
+//! Decodes `global/pg_control`, which holds a cluster's identity, settings, and checkpoint and recovery state.
 //!
-//! Offsets are those of 64-bit little-endian servers. Sources: the fields that `pg_controldata` and the functions
-//! `pg_control_*` show, found again in files of servers of all known versions (`tests/golden`). They are written as in 13;
-//! `version.rs` says which have moved since.
+//! Offsets are those of 64-bit little-endian servers. They were found by locating the values that `pg_controldata` and
+//! the `pg_control_*` functions report in files from all supported versions (`tests/golden`). The offsets in this file
+//! are those of PostgreSQL 13, and `version.rs` records which have moved since.
 
 use crate::{
     error::{PgError, malformed},
@@ -15,26 +15,26 @@ use std::fmt;
 
 /// Length of the file in bytes, in every version.
 pub const CONTROL_FILE_LEN: usize = 8192;
-/// A floating-point number whose bytes show that both sides mean the same by them.
+/// The constant that the server stores so that readers can check its floating-point format.
 const FLOAT_FORMAT: f64 = 1_234_567.0;
 const WHAT: &str = "pg_control";
 
-/// What the server says of its files.
+/// The cluster state that the server recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DbState {
-    /// Being started, or made by `initdb` and never started.
+    /// Starting up, or created by `initdb` and never started.
     Startup,
-    /// Shut down in order.
+    /// Shut down cleanly.
     ShutDown,
-    /// Shut down in order while it was a standby or in recovery.
+    /// Shut down cleanly as a standby or during recovery.
     ShutDownInRecovery,
-    /// Being shut down.
+    /// Shutting down.
     ShuttingDown,
-    /// Replays its own WAL after a crash.
+    /// Replaying its own WAL after a crash.
     InCrashRecovery,
-    /// Replays archived or streamed WAL.
+    /// Replaying archived or streamed WAL.
     InArchiveRecovery,
-    /// Takes writes, or crashed while it did.
+    /// Accepting writes, or crashed in that state.
     InProduction,
 }
 
@@ -49,7 +49,7 @@ impl DbState {
         (Self::InProduction, "in production"),
     ];
 
-    /// Whether nothing is missing from the files: no WAL has to be replayed before they can be used.
+    /// Whether the server shut down cleanly, so that no WAL must be replayed before the files can be used.
     #[must_use]
     pub const fn is_clean(self) -> bool {
         matches!(self, Self::ShutDown | Self::ShutDownInRecovery)
@@ -57,24 +57,24 @@ impl DbState {
 }
 
 impl fmt::Display for DbState {
-    /// As `pg_controldata` says it in English.
+    /// Uses the English wording of `pg_controldata`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(Self::ALL[*self as usize].1)
     }
 }
 
-/// How much a server writes to its WAL.
+/// The `wal_level` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WalLevel {
-    /// Only what recovery after a crash needs: no backup can be taken.
+    /// Only enough for crash recovery, so no backup can be taken.
     Minimal,
-    /// What archives and standbys need.
+    /// Enough for WAL archiving and standbys.
     Replica,
-    /// What logical decoding needs as well.
+    /// Also enough for logical decoding.
     Logical,
 }
 
-/// Settings of a primary of which a standby must have at least as much, or it stops.
+/// Settings of the primary that must be at least as high on a standby, or the standby stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StandbyLimits {
     /// `max_connections`.
@@ -89,70 +89,70 @@ pub struct StandbyLimits {
     pub max_locks_per_transaction: u32,
 }
 
-/// The last checkpoint, from which a crash would be recovered.
+/// The last checkpoint, from which crash recovery would start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Where its record is.
+    /// The position of the checkpoint record.
     pub lsn: Lsn,
     /// Where replay begins.
     pub redo: Lsn,
     /// Its timeline.
     pub timeline: TimelineId,
-    /// The timeline before it, if this checkpoint began a new one; else the same.
+    /// The previous timeline if this checkpoint started a new one, otherwise the same as `timeline`.
     pub previous_timeline: TimelineId,
-    /// Whether pages were written whole to the WAL.
+    /// Whether full page images were written to the WAL.
     pub full_page_writes: bool,
     /// The next transaction id, with its epoch in the upper half.
     pub next_xid: u64,
-    /// When, in seconds since 1970.
+    /// The time of the checkpoint, in seconds since 1970.
     pub unix_secs: i64,
 }
 
-/// How far recovery must come before the files are consistent. All zero outside recovery.
+/// How far WAL replay must get before the files are consistent. All zero outside recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecoveryBounds {
-    /// At least to here.
+    /// The minimum recovery point.
     pub min_lsn: Lsn,
-    /// On this timeline; none where `min_lsn` is zero.
+    /// The timeline of `min_lsn`; `None` if `min_lsn` is zero.
     pub min_timeline: Option<TimelineId>,
-    /// Where the backup began that is being recovered; zero once its end was reached.
+    /// The start of the backup that is being recovered; zero once replay has reached its end.
     pub backup_start: Lsn,
-    /// Where it ended, if it was taken from a standby.
+    /// The end of the backup, if it was taken from a standby.
     pub backup_end: Lsn,
-    /// Whether the WAL must show the end of the backup first.
+    /// Whether replay must reach the end-of-backup record first.
     pub backup_end_required: bool,
 }
 
-/// A decoded `pg_control` whose checksum held.
+/// A decoded `pg_control` with a valid checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ControlFile {
-    /// The cluster.
+    /// The cluster's system identifier.
     pub system_id: SystemId,
-    /// The server's version, by the file's version and that of the catalogs.
+    /// The server's major version, derived from the control file and catalog versions.
     pub version: PgVersion,
-    /// What state the server left it in.
+    /// The state in which the server left the cluster.
     pub state: DbState,
     /// When the file was last written, in seconds since 1970.
     pub written_unix_secs: i64,
     /// The last checkpoint.
     pub checkpoint: Checkpoint,
-    /// The counter that stands in for positions in unlogged relations.
+    /// The fake LSN counter for unlogged relations.
     pub unlogged_lsn: Lsn,
-    /// How far recovery must come.
+    /// How far WAL replay must get.
     pub recovery: RecoveryBounds,
-    /// How much was written to the WAL.
+    /// `wal_level`.
     pub wal_level: WalLevel,
     /// `wal_log_hints`.
     pub wal_log_hints: bool,
     /// `track_commit_timestamp`.
     pub track_commit_timestamp: bool,
-    /// What a standby must have at least.
+    /// The minimum settings for a standby.
     pub limits: StandbyLimits,
-    /// Bytes of a page.
+    /// Size of a data page in bytes.
     pub block_len: u32,
-    /// Pages of one file of a large relation.
+    /// Number of pages in each segment file of a large relation.
     pub blocks_per_file: u32,
-    /// Bytes of a page of the WAL.
+    /// Size of a WAL page in bytes.
     pub wal_block_len: u32,
     /// Size of WAL segments.
     pub wal_segment_size: SegmentSize,
@@ -161,11 +161,11 @@ pub struct ControlFile {
 }
 
 impl ControlFile {
-    /// Decodes the whole file. It is small and written at once, but not atomically with a reader: after
-    /// `ChecksumWrong` it is read again.
+    /// Decodes the whole file. The server writes it in one call, but not atomically with respect to readers, so the
+    /// caller should read it again after `ChecksumWrong`.
     ///
     /// # Errors
-    /// `Malformed` for another length or values that no server writes, `UnknownVersion`, `ChecksumWrong`.
+    /// `Malformed` for a wrong length or invalid values; `UnknownVersion`; `ChecksumWrong`.
     pub fn decode(bytes: &[u8]) -> Result<Self, PgError> {
         if bytes.len() < CONTROL_FILE_LEN {
             return Err(malformed(WHAT, "it is too short: servers write 8192 bytes"));
@@ -177,7 +177,7 @@ impl ControlFile {
             return Err(malformed(WHAT, "it contains only zeros"));
         }
         let fields = Fields::new(WHAT, bytes);
-        // The version first: where the checksum stands depends on it.
+        // Read the version first, because the checksum's offset depends on it.
         let version = PgVersion::from_control(fields.u32(8)?, fields.u32(12)?)?;
         let layout = version.control_layout();
         let shift = layout.shift;
@@ -235,7 +235,7 @@ impl ControlFile {
     }
 }
 
-/// Servers of other platforms lay out their files otherwise; so would their `pg_control`, but its head might agree.
+/// Rejects files from other platforms. Their layout differs, although the first fields may look valid.
 fn check_platform(fields: &Fields<'_>, shift: usize) -> Result<(), PgError> {
     if fields.u32(204 + shift)? == 8 && fields.u64(208 + shift)? == FLOAT_FORMAT.to_bits() {
         Ok(())
@@ -281,12 +281,13 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    /// Where the checksum stands in 15.
+    /// Offset of the checksum in PostgreSQL 15.
     const CRC_AT: usize = 288;
 
-    /// What a server of that version wrote, and what it said of it through `pg_control_*()`.
+    /// Returns the file that a server of this version wrote, and the values that its `pg_control_*()` functions
+    /// reported.
     fn golden(version: PgVersion) -> (Vec<u8>, BTreeMap<&'static str, &'static str>) {
-        let (head, said): (&[u8], &str) = match version {
+        let (head, reported): (&[u8], &str) = match version {
             PgVersion::V13 => (
                 include_bytes!("../tests/golden/pg_control-13.bin"),
                 include_str!("../tests/golden/pg_control-13.txt"),
@@ -320,11 +321,11 @@ mod tests {
         file.resize(CONTROL_FILE_LEN, 0);
         (
             file,
-            said.lines().filter_map(|line| line.split_once('=')).collect(),
+            reported.lines().filter_map(|line| line.split_once('=')).collect(),
         )
     }
 
-    /// A file in which some bytes are others, with a checksum that holds.
+    /// Returns a file with `bytes` written at offset `at`, and a valid checksum.
     fn changed(at: usize, bytes: &[u8]) -> Vec<u8> {
         let (mut file, _) = golden(PgVersion::V15);
         file[at..at + bytes.len()].copy_from_slice(bytes);
@@ -336,26 +337,26 @@ mod tests {
     #[test]
     fn files_of_every_version_say_what_their_servers_said() {
         for version in PgVersion::ALL {
-            let (file, said) = golden(version);
+            let (file, reported) = golden(version);
             let control = ControlFile::decode(&file).unwrap();
-            let is = |key: &str, value: &dyn fmt::Display| {
-                // 19 pads positions with zeros.
-                let said = said[key]
+            let check = |key: &str, value: &dyn fmt::Display| {
+                // PostgreSQL 19 pads LSNs with zeros.
+                let reported = reported[key]
                     .parse()
-                    .map_or(said[key].to_owned(), |lsn: Lsn| lsn.to_string());
-                assert_eq!(said, value.to_string(), "{version} {key}")
+                    .map_or(reported[key].to_owned(), |lsn: Lsn| lsn.to_string());
+                assert_eq!(reported, value.to_string(), "{version} {key}")
             };
             assert_eq!(control.version, version);
-            is("system_identifier", &control.system_id);
-            is("pg_control_version", &version.control_version());
-            is("catalog_version_no", &version.catalog_version());
+            check("system_identifier", &control.system_id);
+            check("pg_control_version", &version.control_version());
+            check("catalog_version_no", &version.catalog_version());
             let checkpoint = control.checkpoint;
-            is("checkpoint_lsn", &checkpoint.lsn);
-            is("redo_lsn", &checkpoint.redo);
-            is("timeline_id", &checkpoint.timeline);
-            is("prev_timeline_id", &checkpoint.previous_timeline);
-            is("full_page_writes", &checkpoint.full_page_writes);
-            is(
+            check("checkpoint_lsn", &checkpoint.lsn);
+            check("redo_lsn", &checkpoint.redo);
+            check("timeline_id", &checkpoint.timeline);
+            check("prev_timeline_id", &checkpoint.previous_timeline);
+            check("full_page_writes", &checkpoint.full_page_writes);
+            check(
                 "next_xid",
                 &format!(
                     "{}:{}",
@@ -366,22 +367,22 @@ mod tests {
             let segment = control
                 .wal_segment_size
                 .segment_at(checkpoint.timeline, checkpoint.redo);
-            is("redo_wal_file", &segment);
-            let time: jiff::Timestamp = said["checkpoint_time"].parse().unwrap();
+            check("redo_wal_file", &segment);
+            let time: jiff::Timestamp = reported["checkpoint_time"].parse().unwrap();
             assert_eq!(checkpoint.unix_secs, time.as_second());
             assert!((0..60).contains(&(control.written_unix_secs - checkpoint.unix_secs)));
-            is("min_recovery_end_lsn", &control.recovery.min_lsn);
-            is("backup_start_lsn", &control.recovery.backup_start);
-            is("backup_end_lsn", &control.recovery.backup_end);
-            is(
+            check("min_recovery_end_lsn", &control.recovery.min_lsn);
+            check("backup_start_lsn", &control.recovery.backup_start);
+            check("backup_end_lsn", &control.recovery.backup_end);
+            check(
                 "end_of_backup_record_required",
                 &control.recovery.backup_end_required,
             );
-            is("database_block_size", &control.block_len);
-            is("blocks_per_segment", &control.blocks_per_file);
-            is("wal_block_size", &control.wal_block_len);
-            is("bytes_per_wal_segment", &control.wal_segment_size.bytes());
-            is("data_page_checksum_version", &u32::from(control.data_checksums));
+            check("database_block_size", &control.block_len);
+            check("blocks_per_segment", &control.blocks_per_file);
+            check("wal_block_size", &control.wal_block_len);
+            check("bytes_per_wal_segment", &control.wal_segment_size.bytes());
+            check("data_page_checksum_version", &u32::from(control.data_checksums));
         }
     }
 

@@ -1,14 +1,14 @@
-//! What can be wrong with a server's files, with names and positions, or with what a recovery is asked to do.
+//! Errors for invalid PostgreSQL files, names, WAL positions and recovery settings.
 
 use holdfast_core::{ErrorKind, HasKind};
 
-/// Longest part of a refused text that an error repeats.
+/// Maximum number of characters of rejected input to quote in an error.
 const SHOWN_MAX: usize = 80;
 
-/// Errors of this crate. Texts from outside are cut to a bound.
+/// Errors of this crate. Quoted input is truncated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PgError {
-    /// Bytes that are not of their format, or not all of it.
+    /// The data is malformed or truncated.
     #[error("{what} is damaged: {why}")]
     Malformed {
         /// The file or structure that was read.
@@ -16,7 +16,7 @@ pub enum PgError {
         /// What is wrong with it.
         why: &'static str,
     },
-    /// The bytes are not the ones that were summed up.
+    /// The data does not match its checksum.
     #[error(
         "{what} does not match its checksum (stored {stored:#010x}, computed {computed:#010x}): read it again, \
          the server may have been writing it"
@@ -24,42 +24,42 @@ pub enum PgError {
     ChecksumWrong {
         /// The file.
         what: &'static str,
-        /// The sum that stands in it.
+        /// The stored checksum.
         stored: u32,
-        /// The sum of what was read.
+        /// The checksum of the data that was read.
         computed: u32,
     },
-    /// A text that does not have the form of what it should be.
+    /// A text is not a valid value of the expected type.
     #[error("{text:?} is not {what}: {why}")]
     NotOne {
-        /// What it should be.
+        /// The expected type of value.
         what: &'static str,
-        /// The text, cut to a bound.
+        /// The rejected text, truncated.
         text: String,
-        /// Why it is not.
+        /// Why it is invalid.
         why: &'static str,
     },
-    /// Made by a server of a version whose formats are not known here.
+    /// The data was written by an unsupported PostgreSQL version.
     #[error("{what} has an unsupported version ({found}): PostgreSQL 13 to 19 are supported")]
     UnknownVersion {
-        /// What was read.
+        /// The file or structure that was read.
         what: &'static str,
-        /// What it says of its version.
+        /// The version that it states.
         found: String,
     },
-    /// Whole, but of another cluster, another place or another shape than it was said to be.
+    /// The data is intact, but its cluster, position or geometry is not the expected one.
     #[error("{what} does not match: its {field} is {found}, but {expected} was expected")]
     Foreign {
-        /// What was handed over.
+        /// The file or structure that was checked.
         what: String,
-        /// What differs.
+        /// The field that differs.
         field: &'static str,
-        /// What it says.
+        /// The field's actual value.
         found: String,
-        /// What it should say.
+        /// The expected value.
         expected: String,
     },
-    /// A position that is not on the way to the timeline that is asked for.
+    /// A position is not in the history of the requested timeline.
     #[error(
         "{at} on timeline {timeline} is not in the history of timeline {target}, which left that timeline at \
          {left}: choose a snapshot from before that, or another timeline"
@@ -67,27 +67,27 @@ pub enum PgError {
     NotInHistory {
         /// The position.
         at: crate::Lsn,
-        /// The timeline that it was said to be on.
+        /// The timeline of the position.
         timeline: crate::TimelineId,
         /// The timeline to reach.
         target: crate::TimelineId,
-        /// Where the way to the target leaves the former; zero if it never was on it.
+        /// Where the target's history branches off `timeline`; zero if it never included that timeline.
         left: crate::Lsn,
     },
-    /// A bound of `holdfast_core::limits` would be passed.
+    /// A limit from `holdfast_core::limits` would be exceeded.
     #[error("{what} would exceed the limit of {limit}")]
     TooLarge {
-        /// What.
+        /// The item that is too large.
         what: &'static str,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
-    /// Settings that contradict each other or that the server would take otherwise than meant.
+    /// Settings that contradict each other, or that the server would misinterpret.
     #[error("cannot use {what}: {why}")]
     Refused {
         /// The setting.
         what: &'static str,
-        /// Why, and what to write instead.
+        /// The reason, and how to correct the setting.
         why: &'static str,
     },
 }
@@ -104,12 +104,12 @@ impl HasKind for PgError {
     }
 }
 
-/// Short form for decoders.
+/// Builds a `Malformed` error.
 pub(crate) const fn malformed(what: &'static str, why: &'static str) -> PgError {
     PgError::Malformed { what, why }
 }
 
-/// Short form for parsers of texts.
+/// Builds a `NotOne` error, truncating the text.
 pub(crate) fn not_one(what: &'static str, text: &str, why: &'static str) -> PgError {
     PgError::NotOne {
         what,
@@ -118,7 +118,7 @@ pub(crate) fn not_one(what: &'static str, text: &str, why: &'static str) -> PgEr
     }
 }
 
-/// Refuses what is longer than its bound, before anything else looks at it.
+/// Rejects input that exceeds its size limit. Call it before parsing.
 pub(crate) fn bounded(what: &'static str, len: usize, limit: usize) -> Result<(), PgError> {
     if len > limit {
         Err(PgError::TooLarge { what, limit })

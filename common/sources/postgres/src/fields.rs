@@ -1,8 +1,8 @@
-//! Little-endian fields at fixed offsets, as servers write their structures to disk.
+//! Reads little-endian fields at fixed offsets from PostgreSQL's on-disk structures.
 
 use crate::error::{PgError, malformed};
 
-/// Reads fields of one structure; each read is checked against its end.
+/// A bounds-checked reader of one structure. `what` names the structure in errors.
 pub(crate) struct Fields<'a> {
     what: &'static str,
     bytes: &'a [u8],
@@ -41,7 +41,7 @@ impl<'a> Fields<'a> {
         self.array(at).map(i64::from_le_bytes)
     }
 
-    /// A byte that is 0 or 1.
+    /// Reads a boolean byte, which must be 0 or 1.
     pub(crate) fn flag(&self, at: usize) -> Result<bool, PgError> {
         match self.array(at)? {
             [0] => Ok(false),
@@ -50,7 +50,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// A signed number of 32 bits that counts something.
+    /// Reads a signed 32-bit count, which must not be negative.
     pub(crate) fn count(&self, at: usize) -> Result<u32, PgError> {
         u32::try_from(i32::from_le_bytes(self.array(at)?)).map_err(|_| self.bad("a count is negative"))
     }

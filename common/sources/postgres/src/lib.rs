@@ -1,12 +1,12 @@
-//! What Holdfast knows of PostgreSQL: what of a cluster is backed up and whether its pages are whole, the WAL that it
-//! needs, and the settings with which a copy recovers.
+//! PostgreSQL formats and rules: which files of a cluster are backed up, page verification, the WAL that a backup
+//! needs, and the recovery settings of a restored copy.
 //!
-//! Pure: no I/O, no network, no clock and no threads. Callers read files, ask servers and tell the time.
+//! The crate is pure: it uses no I/O, network, clock or threads. Callers read files, query servers and supply the time.
 //!
-//! Versions 13 to 19 differ in few numbers (`version.rs`). `pg_control` and the headers of WAL segments are tested
-//! with files that servers of these versions made (`tests/golden`). Layout, pages, labels, settings, commands and a
-//! recovery with all of these are tested with a running server, which is of version 15 (`tests/real_server`).
-//! Little-endian, 64-bit servers with pages of 8 KiB.
+//! Versions 13 to 19 differ in only a few constants (`version.rs`). `pg_control` and WAL segment headers are tested
+//! with files from servers of these versions (`tests/golden`). The layout, pages, labels, settings, commands and a
+//! complete recovery are tested with a running PostgreSQL 15 server (`tests/real_server`). Only little-endian, 64-bit
+//! servers with 8 KiB pages are supported.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

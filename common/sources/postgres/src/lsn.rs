@@ -1,25 +1,25 @@
-//! Positions in the WAL, timelines and cluster identities: each its own type, so that none stands in for another.
+//! Distinct types for WAL positions, timelines and system identifiers, so that they cannot be confused.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::{fmt, num::NonZeroU32};
 
-/// A position in the WAL: bytes since the cluster was made. Written `X/X`, two halves of 32 bits in hexadecimal.
+/// A WAL position: the byte offset since the cluster was created. Formatted as `X/X`, two 32-bit halves in hexadecimal.
 ///
 /// Source: the documentation of the type `pg_lsn`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// No position: nothing was ever written there.
+    /// The invalid position, at which no WAL is ever written.
     pub const ZERO: Self = Self(0);
 
-    /// Whether it stands for none.
+    /// Whether this is the invalid position.
     #[must_use]
     pub const fn is_zero(self) -> bool {
         self.0 == 0
     }
 
-    /// So many bytes further; none past the end of the WAL.
+    /// Advances by `bytes`. Returns `None` on overflow.
     #[must_use]
     pub const fn checked_add(self, bytes: u64) -> Option<Self> {
         match self.0.checked_add(bytes) {
@@ -28,7 +28,7 @@ impl Lsn {
         }
     }
 
-    /// So many bytes back; none before its beginning.
+    /// Moves back by `bytes`. Returns `None` on underflow.
     #[must_use]
     pub const fn checked_sub(self, bytes: u64) -> Option<Self> {
         match self.0.checked_sub(bytes) {
@@ -37,7 +37,7 @@ impl Lsn {
         }
     }
 
-    /// Bytes from an earlier position to this one; none if the other is later.
+    /// Returns the distance in bytes from `earlier`, or `None` if `earlier` is the later position.
     #[must_use]
     pub const fn bytes_since(self, earlier: Self) -> Option<u64> {
         self.0.checked_sub(earlier.0)
@@ -50,7 +50,7 @@ impl fmt::Display for Lsn {
     }
 }
 
-/// What `initdb` gave a cluster, and its standbys and copies share: the *system identifier*, written in decimal.
+/// The *system identifier* that `initdb` assigns to a cluster. Standbys and copies share it. Formatted in decimal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SystemId(pub u64);
 
@@ -60,17 +60,17 @@ impl fmt::Display for SystemId {
     }
 }
 
-/// A branch of a cluster's history; the first is 1, and each promotion begins another. Written in decimal, and as
-/// 8 hexadecimal digits in names of files.
+/// A branch of a cluster's history. The first is 1, and each promotion starts a new one. Formatted in decimal, and as 8
+/// hexadecimal digits in file names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TimelineId(NonZeroU32);
 
 impl TimelineId {
-    /// Where every cluster begins.
+    /// The timeline of a new cluster.
     pub const FIRST: Self = Self(NonZeroU32::MIN);
 
-    /// The timeline of that number; none for 0, which servers write where there is no timeline.
+    /// Returns `None` for 0, which PostgreSQL uses for "no timeline".
     #[must_use]
     pub const fn new(number: u32) -> Option<Self> {
         match NonZeroU32::new(number) {
@@ -79,7 +79,7 @@ impl TimelineId {
         }
     }
 
-    /// Its number.
+    /// Returns the timeline number.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0.get()
@@ -92,7 +92,8 @@ impl fmt::Display for TimelineId {
     }
 }
 
-/// In text formats a string: numbers beyond 2^53 lose digits in JSON. In binary ones a number.
+/// Serialises as a string in text formats, because JSON numbers above 2^53 lose precision, and as a number in binary
+/// formats.
 macro_rules! serialize_as_text {
     ($name:ident) => {
         impl Serialize for $name {
@@ -187,7 +188,7 @@ mod tests {
         assert_eq!(TimelineId::new(0), None);
         assert_eq!("1".parse(), Ok(TimelineId::FIRST));
         assert_eq!("4294967295".parse(), Ok(TimelineId::new(u32::MAX).unwrap()));
-        // The server would take 010 for 8.
+        // PostgreSQL would read 010 as octal 8.
         for text in ["0", "010", "+1", "-1", "1 ", "4294967296", "0x1", "latest", ""] {
             assert!(text.parse::<TimelineId>().is_err(), "{text:?}");
         }

@@ -1,8 +1,8 @@
-//! WAL segments: their size, which one holds a position, and their names.
+//! WAL segments: sizes, file names and the mapping from WAL positions.
 //!
-//! A cluster's WAL is cut into files of one size, chosen by `initdb`. A name is three times eight hexadecimal digits:
-//! the timeline, then the segment's number, as its quotient and remainder by the number of segments in 4 GiB.
-//! Source: the documentation, "WAL Internals" and `initdb --wal-segsize`.
+//! A cluster's WAL is split into files of one size, chosen by `initdb`. A name has three groups of eight hexadecimal
+//! digits: the timeline, then the quotient and remainder of the segment number divided by the number of segments in 4
+//! GiB. Source: the documentation, "WAL Internals" and `initdb --wal-segsize`.
 
 use crate::{
     error::{PgError, not_one},
@@ -11,7 +11,7 @@ use crate::{
 };
 use std::{fmt, iter::FusedIterator};
 
-/// Digits of a segment's name.
+/// Length of a segment name.
 pub(crate) const NAME_LEN: usize = 24;
 
 /// Size of a cluster's WAL segments in bytes: a power of two from 1 MiB to 1 GiB. It has no default: it is read from
@@ -20,15 +20,15 @@ pub(crate) const NAME_LEN: usize = 24;
 pub struct SegmentSize(u32);
 
 impl SegmentSize {
-    /// The smallest that `initdb` makes.
+    /// The smallest size that `initdb` allows.
     pub const MIN: Self = Self(1 << 20);
-    /// The largest that `initdb` makes.
+    /// The largest size that `initdb` allows.
     pub const MAX: Self = Self(1 << 30);
 
-    /// A size of so many bytes.
+    /// Validates a size in bytes.
     ///
     /// # Errors
-    /// `NotOne` for a size that `initdb` does not make.
+    /// `NotOne` for a size that `initdb` does not allow.
     pub fn new(bytes: u64) -> Result<Self, PgError> {
         match u32::try_from(bytes) {
             Ok(size) if size.is_power_of_two() && (Self::MIN.0..=Self::MAX.0).contains(&size) => {
@@ -42,7 +42,7 @@ impl SegmentSize {
         }
     }
 
-    /// The size as `SHOW wal_segment_size` gives it (`16MB`, `1GB`), or in bytes as `pg_settings` has it.
+    /// Parses the output of `SHOW wal_segment_size` (`16MB`, `1GB`), or a number of bytes as in `pg_settings`.
     ///
     /// # Errors
     /// `NotOne`.
@@ -58,13 +58,13 @@ impl SegmentSize {
             .and_then(Self::new)
     }
 
-    /// In bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub const fn bytes(self) -> u32 {
         self.0
     }
 
-    /// How many make up 4 GiB, the reach of a name's last eight digits.
+    /// Returns the number of segments in 4 GiB, the range of a name's last eight digits.
     const fn per_four_gib(self) -> u64 {
         (1 << 32) / self.0 as u64
     }
@@ -75,20 +75,20 @@ impl SegmentSize {
         lsn.0 / self.0 as u64
     }
 
-    /// Where in its segment the byte at `lsn` is.
+    /// Returns the offset of `lsn` within its segment.
     #[must_use]
     pub const fn offset_at(self, lsn: Lsn) -> u32 {
         (lsn.0 % self.0 as u64) as u32
     }
 
-    /// The number of the last segment that a position of 64 bits reaches.
+    /// Returns the highest segment number that a 64-bit position can reach.
     #[must_use]
     pub const fn last_number(self) -> u64 {
         self.number_at(Lsn(u64::MAX))
     }
 
-    /// The segment that holds the byte at `lsn`. (At a boundary that is the later one. `pg_walfile_name` names the
-    /// earlier one there before PostgreSQL 17.)
+    /// Returns the segment that contains the byte at `lsn`. At a boundary this is the later segment, whereas
+    /// `pg_walfile_name` returns the earlier one before PostgreSQL 17.
     #[must_use]
     pub const fn segment_at(self, timeline: TimelineId, lsn: Lsn) -> Segment {
         Segment {
@@ -98,13 +98,13 @@ impl SegmentSize {
         }
     }
 
-    /// The segment that holds the last byte before `end`; none before the beginning of all.
+    /// Returns the segment that contains the last byte before `end`, or `None` if `end` is zero.
     #[must_use]
     pub fn segment_before(self, timeline: TimelineId, end: Lsn) -> Option<Segment> {
         end.checked_sub(1).map(|last| self.segment_at(timeline, last))
     }
 
-    /// The segments of a timeline that hold the bytes from `from` up to, and without, `to`. None if there are none.
+    /// Returns the segments of `timeline` that cover `from..to`. An empty range has no segments.
     #[must_use]
     pub fn segments_between(self, timeline: TimelineId, from: Lsn, to: Lsn) -> Segments {
         let next = Some(self.segment_at(timeline, from)).filter(|_| from < to);
@@ -119,7 +119,7 @@ impl fmt::Display for SegmentSize {
     }
 }
 
-/// One WAL segment of a timeline. Sorts, and is named, by timeline and number.
+/// One WAL segment of a timeline. Segments are ordered and named by timeline and number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Segment {
     timeline: TimelineId,
@@ -128,7 +128,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// The segment of that number; none where positions of 64 bits do not reach.
+    /// Returns `None` if `number` is beyond the range of 64-bit positions.
     #[must_use]
     pub fn new(timeline: TimelineId, number: u64, size: SegmentSize) -> Option<Self> {
         (number <= size.last_number()).then_some(Self {
@@ -138,10 +138,10 @@ impl Segment {
         })
     }
 
-    /// The segment of that name: exactly 24 digits, letters in upper case.
+    /// Parses a name of exactly 24 upper-case hexadecimal digits.
     ///
     /// # Errors
-    /// `NotOne` for anything else, and for names that no segment of this size has.
+    /// `NotOne` for any other text, and for a name that is out of range for this segment size.
     pub fn parse(name: &str, size: SegmentSize) -> Result<Self, PgError> {
         let bad = |why| not_one("the name of a WAL segment", name, why);
         let (timeline, high, low) =
@@ -159,44 +159,44 @@ impl Segment {
         })
     }
 
-    /// Its timeline.
+    /// Returns the timeline.
     #[must_use]
     pub const fn timeline(self) -> TimelineId {
         self.timeline
     }
 
-    /// Its number: how many segments of this size lie before it.
+    /// Returns the zero-based segment number.
     #[must_use]
     pub const fn number(self) -> u64 {
         self.number
     }
 
-    /// Its size.
+    /// Returns the segment size.
     #[must_use]
     pub const fn size(self) -> SegmentSize {
         self.size
     }
 
-    /// The position of its first byte.
+    /// Returns the position of the first byte.
     #[must_use]
     pub const fn start(self) -> Lsn {
         // Numbers are bounded by `last_number`.
         Lsn(self.number * self.size.0 as u64)
     }
 
-    /// The position behind its last byte; none for the very last segment, whose end is beyond 64 bits.
+    /// Returns the position after the last byte, or `None` for the final segment, whose end overflows 64 bits.
     #[must_use]
     pub const fn end(self) -> Option<Lsn> {
         self.start().checked_add(self.size.0 as u64)
     }
 
-    /// Whether the byte at `lsn` is in it.
+    /// Whether the segment contains the byte at `lsn`.
     #[must_use]
     pub const fn holds(self, lsn: Lsn) -> bool {
         self.size.number_at(lsn) == self.number
     }
 
-    /// The one that follows on the same timeline.
+    /// Returns the next segment on the same timeline.
     #[must_use]
     pub fn next(self) -> Option<Self> {
         Self::new(self.timeline, self.number.checked_add(1)?, self.size)
@@ -211,13 +211,13 @@ impl fmt::Display for Segment {
     }
 }
 
-/// Eight hexadecimal digits in upper case, as servers write them in names.
+/// Parses eight upper-case hexadecimal digits, as used in WAL file names.
 pub(crate) fn hex_8(digits: &[u8]) -> Option<u32> {
     let is_upper = digits.len() == 8 && !digits.iter().any(u8::is_ascii_lowercase);
     is_upper.then(|| hex_u32(digits, 8)).flatten()
 }
 
-/// The three numbers of a segment's name.
+/// Parses the three numbers of a segment name.
 fn digits(name: &[u8]) -> Option<(u32, u32, u32)> {
     let (timeline, number) = name.split_at_checked(8)?;
     let (high, low) = number.split_at_checked(8)?;
@@ -232,7 +232,7 @@ pub struct Segments {
 }
 
 impl Segments {
-    /// How many are left.
+    /// Returns the number of remaining segments.
     #[must_use]
     pub fn count_left(&self) -> u64 {
         self.next.map_or(0, |next| self.last - next.number + 1)

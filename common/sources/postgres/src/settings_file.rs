@@ -1,23 +1,23 @@
-//! A server's settings files, `postgresql.auto.conf` before all: what is set, and how to set it otherwise.
+//! Reads and edits PostgreSQL configuration files, mainly `postgresql.auto.conf`.
 //!
-//! Lines are kept byte for byte unless they set what is removed or set anew. A setting is one line: a name, perhaps
-//! `=`, a value and perhaps a comment; strings cannot go over a line's end. The last line with a name counts, and
-//! case does not matter in names. Files that a line includes are not followed. Sources: the documentation,
-//! "Parameter Interaction via the Configuration File", and files written by `ALTER SYSTEM` (`tests/real_server`).
+//! Lines are preserved byte for byte unless their setting is removed or replaced. A setting is one line: a name, an
+//! optional `=`, a value and an optional comment. Strings cannot span lines. Names are case-insensitive, and the last
+//! line with a name wins. Includes are not followed. Sources: the documentation, "Parameter Interaction via the
+//! Configuration File", and files written by `ALTER SYSTEM` (`tests/real_server`).
 
 use crate::error::{PgError, bounded, not_one};
 use holdfast_core::limits::PG_SETTINGS_MAX;
 
 const WHAT: &str = "a configuration file";
 
-/// A settings file.
+/// A PostgreSQL configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SettingsFile {
     text: Vec<u8>,
 }
 
 impl SettingsFile {
-    /// Takes the content of a file. Lines that are no settings are left alone: the server judges them.
+    /// Wraps the content of a file. Invalid lines are preserved for the server to judge.
     ///
     /// # Errors
     /// `TooLarge`.
@@ -36,8 +36,8 @@ impl SettingsFile {
         self.text.split_inclusive(|byte| *byte == b'\n')
     }
 
-    /// The value that counts of a setting, without its quotes; none where it is not set, or not readable. What is
-    /// not UTF-8 in it is replaced.
+    /// Returns the effective value of a setting without quotes, or `None` if it is unset or unparsable. Invalid UTF-8
+    /// is replaced.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<String> {
         self.lines()
@@ -74,7 +74,7 @@ impl SettingsFile {
         Ok(())
     }
 
-    /// Removes the lines of all settings whose name, in lower case, is one of them.
+    /// Removes every setting whose lower-case name satisfies `is_removed`.
     pub fn remove(&mut self, is_removed: impl Fn(&str) -> bool) {
         let is_kept = |line: &&[u8]| {
             split_name(line)
@@ -83,10 +83,10 @@ impl SettingsFile {
         self.text = self.lines().filter(is_kept).collect::<Vec<_>>().concat();
     }
 
-    /// Sets a value: earlier lines with that name are removed, and one is appended.
+    /// Sets a value by removing all lines with that name and appending a new one.
     ///
     /// # Errors
-    /// `NotOne` for what is no name of a setting or cannot be a value, `TooLarge`. The file is unchanged then.
+    /// `NotOne` for an invalid name or value, or `TooLarge`. The file is left unchanged on error.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), PgError> {
         if !is_plain_name(name) {
             return Err(not_one(
@@ -106,10 +106,10 @@ impl SettingsFile {
     }
 }
 
-/// A value in quotes, so that the server reads exactly that back.
+/// Quotes a value so that the server reads it back unchanged.
 ///
 /// # Errors
-/// `NotOne` for a value with a line break or a zero byte, which no line can hold.
+/// `NotOne` for a value with a line break or a NUL byte, which a line cannot contain.
 pub fn quote_setting(value: &str) -> Result<String, PgError> {
     if value.contains(['\n', '\0']) {
         return Err(not_one(
@@ -121,7 +121,7 @@ pub fn quote_setting(value: &str) -> Result<String, PgError> {
     Ok(format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''")))
 }
 
-/// `name`, or `extension.name`.
+/// Whether `name` has the lower-case form `name` or `extension.name`.
 fn is_plain_name(name: &str) -> bool {
     let is_part = |part: &str| {
         part.starts_with(|first: char| first.is_ascii_lowercase() || first == '_')
@@ -136,7 +136,7 @@ const fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r')
 }
 
-/// The name that a line sets, and what follows it; none for comments and empty lines.
+/// Splits a line into the setting name and the rest. Returns `None` for comments and empty lines.
 pub(crate) fn split_name(line: &[u8]) -> Option<(&[u8], &[u8])> {
     let begin = line.iter().position(|byte| !is_space(*byte))?;
     let line = line.get(begin..)?;
@@ -144,15 +144,15 @@ pub(crate) fn split_name(line: &[u8]) -> Option<(&[u8], &[u8])> {
     if !is_letter(*line.first()?) {
         return None;
     }
-    let is_of_name = |byte: u8| is_letter(byte) || byte.is_ascii_digit() || matches!(byte, b'$' | b'.');
+    let is_name_char = |byte: u8| is_letter(byte) || byte.is_ascii_digit() || matches!(byte, b'$' | b'.');
     let end = line
         .iter()
-        .position(|byte| !is_of_name(*byte))
+        .position(|byte| !is_name_char(*byte))
         .unwrap_or(line.len());
     line.split_at_checked(end)
 }
 
-/// The value after a name.
+/// Parses the value that follows a setting name.
 pub(crate) fn value(rest: &[u8]) -> Option<Vec<u8>> {
     let skip = |bytes: &[u8]| bytes.iter().take_while(|byte| is_space(**byte)).count();
     let rest = rest.get(skip(rest)..)?;
@@ -172,7 +172,7 @@ pub(crate) fn value(rest: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// What stands up to the closing quote; none without one.
+/// Unescapes the text up to the closing quote. Returns `None` if there is no closing quote.
 fn unquote(quoted: &[u8]) -> Option<Vec<u8>> {
     let mut value = Vec::new();
     let mut rest = quoted.iter().copied().peekable();
@@ -199,7 +199,7 @@ fn unquote(quoted: &[u8]) -> Option<Vec<u8>> {
                             rest.next();
                         }
                     }
-                    // Three digits reach 511; servers keep the low byte.
+                    // Three octal digits can reach 511; PostgreSQL keeps the low byte.
                     value.push((byte & 0xff) as u8);
                 }
                 other => value.push(other),
@@ -235,15 +235,16 @@ mod tests {
     #[test]
     fn the_last_line_with_a_name_counts() {
         let file = file(WRITTEN);
-        let is = |name: &str, value: Option<&str>| assert_eq!(file.get(name).as_deref(), value, "{name}");
-        is("work_mem", Some("32MB"));
-        is("WORK_MEM", Some("32MB"));
-        is("recovery_target_time", Some("2026-01-01"));
-        is("search_path", Some("\"$user\", public"));
-        is("primary_conninfo", Some("host=a password='p\\w'"));
-        is("port", Some("5433"));
-        is("Do", None);
-        is("work", None);
+        let assert_value =
+            |name: &str, value: Option<&str>| assert_eq!(file.get(name).as_deref(), value, "{name}");
+        assert_value("work_mem", Some("32MB"));
+        assert_value("WORK_MEM", Some("32MB"));
+        assert_value("recovery_target_time", Some("2026-01-01"));
+        assert_value("search_path", Some("\"$user\", public"));
+        assert_value("primary_conninfo", Some("host=a password='p\\w'"));
+        assert_value("port", Some("5433"));
+        assert_value("Do", None);
+        assert_value("work", None);
         let names: Vec<String> = file.names().collect();
         assert_eq!(
             names,
@@ -302,7 +303,7 @@ mod tests {
         assert!(text(&changed).ends_with("\tport=5433\r\nwork_mem = 'it''s 5\\\\'\n"));
         assert_eq!(changed.names().filter(|name| name == "work_mem").count(), 1);
         assert_eq!(changed.get("work_mem").as_deref(), Some("it's 5\\"));
-        // The last line had no end.
+        // The last line has no trailing newline.
         let mut changed = file("port = 1");
         changed.set("holdfast.x", "").unwrap();
         assert_eq!(text(&changed), "port = 1\nholdfast.x = ''\n");

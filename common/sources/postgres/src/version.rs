@@ -1,4 +1,4 @@
-//! The versions of PostgreSQL that are known, and the numbers by which their files tell them apart.
+//! The supported PostgreSQL versions, and the numbers that identify them in their files.
 
 use crate::error::{PgError, not_one};
 use std::fmt;
@@ -25,13 +25,13 @@ pub enum PgVersion {
 /// Offsets in `pg_control` that differ between versions.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ControlLayout {
-    /// Bytes by which the fields from the next transaction id to the pages per file have moved since 13.
+    /// How many bytes the fields from the next transaction ID to the blocks per file have moved since version 13.
     pub(crate) shift: usize,
-    /// The length of a WAL page; the segment size follows it.
+    /// Offset of the WAL page size. The segment size follows it.
     pub(crate) wal_block_len: usize,
-    /// Whether pages have checksums.
+    /// Offset of the field that enables data checksums.
     pub(crate) data_checksums: usize,
-    /// The checksum of everything before it.
+    /// Offset of the CRC, which covers all preceding bytes.
     pub(crate) crc: usize,
 }
 
@@ -49,7 +49,7 @@ const SINCE_19: ControlLayout = ControlLayout {
     crc: 308,
 };
 
-/// (version, major number, version of pg_control, version of the catalogs, magic number of WAL pages, layout of pg_control)
+/// (version, major number, `pg_control` version, catalog version, WAL page magic, `pg_control` layout)
 ///
 /// Sources: `pg_controldata` and the first bytes of WAL segments of those servers (`tests/golden`).
 type Row = (PgVersion, u32, u32, u32, u16, ControlLayout);
@@ -65,7 +65,7 @@ const TABLE: &[Row] = &[
 ];
 
 impl PgVersion {
-    /// All of them, oldest first.
+    /// All supported versions, oldest first.
     pub const ALL: [Self; 7] = [
         Self::V13,
         Self::V14,
@@ -77,50 +77,50 @@ impl PgVersion {
     ];
 
     fn row(self) -> &'static Row {
-        // Every version has a row (tested below), in the order of their declaration.
+        // Every version has a row, in declaration order (tested below).
         &TABLE[self as usize]
     }
 
     fn find(
-        what: &'static str,
+        origin: &'static str,
         found: impl fmt::Display,
-        is_it: impl Fn(&Row) -> bool,
+        is_match: impl Fn(&Row) -> bool,
     ) -> Result<Self, PgError> {
         TABLE
             .iter()
-            .find(|row| is_it(row))
+            .find(|row| is_match(row))
             .map(|row| row.0)
             .ok_or_else(|| PgError::UnknownVersion {
-                what,
+                what: origin,
                 found: found.to_string(),
             })
     }
 
-    /// Its number: 15 for PostgreSQL 15.
+    /// Returns the major version number, such as 15.
     #[must_use]
     pub fn major(self) -> u32 {
         self.row().1
     }
 
-    /// The version of its `pg_control`.
+    /// Returns the `pg_control` format version.
     #[must_use]
     pub fn control_version(self) -> u32 {
         self.row().2
     }
 
-    /// The version of its system catalogs.
+    /// Returns the system catalog version.
     #[must_use]
     pub fn catalog_version(self) -> u32 {
         self.row().3
     }
 
-    /// The number that each of its WAL pages begins with.
+    /// Returns the magic number at the start of each WAL page.
     #[must_use]
     pub fn wal_magic(self) -> u16 {
         self.row().4
     }
 
-    /// The directory below a tablespace's location that belongs to this version, as `PG_15_202209061`.
+    /// Returns this version's subdirectory of a tablespace location, such as `PG_15_202209061`.
     #[must_use]
     pub fn tablespace_directory(self) -> String {
         format!("PG_{}_{}", self.major(), self.catalog_version())
@@ -130,7 +130,7 @@ impl PgVersion {
         self.row().5
     }
 
-    /// The version of that `server_version_num`: major × 10000 + minor.
+    /// Looks up a `server_version_num`: major × 10000 + minor.
     ///
     /// # Errors
     /// `UnknownVersion`.
@@ -138,10 +138,10 @@ impl PgVersion {
         Self::find("the server", number, |row| row.1 == number / 10_000)
     }
 
-    /// The version whose `pg_control` says both of these.
+    /// Looks up the two version numbers from `pg_control`.
     ///
     /// # Errors
-    /// `UnknownVersion`, for pre-releases too.
+    /// `UnknownVersion`, also for pre-releases.
     pub fn from_control(control_version: u32, catalog_version: u32) -> Result<Self, PgError> {
         let found = format!("{control_version}, catalog {catalog_version}");
         Self::find("pg_control", found, |row| {
@@ -149,7 +149,7 @@ impl PgVersion {
         })
     }
 
-    /// The version whose WAL pages begin with that number.
+    /// Looks up the magic number of a WAL page.
     ///
     /// # Errors
     /// `UnknownVersion`.
@@ -159,10 +159,10 @@ impl PgVersion {
         })
     }
 
-    /// The version that a `PG_VERSION` file names.
+    /// Parses the content of a `PG_VERSION` file.
     ///
     /// # Errors
-    /// `NotOne` when it is no number, `UnknownVersion` when it is another.
+    /// `NotOne` if it is not a number, `UnknownVersion` if the version is unsupported.
     pub fn from_version_file(bytes: &[u8]) -> Result<Self, PgError> {
         let digits = bytes.strip_suffix(b"\n").unwrap_or(bytes);
         let major = crate::parse::decimal_u32(digits).ok_or_else(|| {
@@ -183,7 +183,7 @@ impl fmt::Display for PgVersion {
     }
 }
 
-/// Bytes of a page. Servers can be built with others, which are refused.
+/// Page size in bytes. Servers built with another size are rejected.
 pub const PAGE_LEN: usize = 8192;
 
 #[cfg(test)]
@@ -215,7 +215,7 @@ mod tests {
     fn other_versions_and_pre_releases_are_refused() {
         assert!(PgVersion::from_server_version_num(120_022).is_err());
         assert!(PgVersion::from_server_version_num(200_000).is_err());
-        // 9.6 numbered otherwise.
+        // 9.6 used a different numbering scheme.
         assert!(PgVersion::from_server_version_num(90_624).is_err());
         // A beta of 17 had the control version of 16.
         assert!(PgVersion::from_control(1300, 202_406_171).is_err());

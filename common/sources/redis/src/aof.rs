@@ -12,11 +12,11 @@ use std::{
 pub const DIR: &str = "appendonlydir";
 /// The manifest's name with the default `appendfilename`.
 pub const MANIFEST: &str = "appendonly.aof.manifest";
-/// Most parts of one AOF. Each failed rewrite adds one.
+/// Maximum number of parts in one AOF. Each failed rewrite adds one.
 pub const PARTS_MAX: usize = 256;
-/// Longest length prefix or annotation.
+/// Maximum length of a length prefix or annotation line.
 const LINE_MAX: u64 = 1024;
-/// Most distinct command names in one AOF.
+/// Maximum number of distinct command names in one AOF.
 const NAMES_MAX: usize = 4096;
 /// Commands that a standalone server rejects.
 const CLUSTER_COMMANDS: &str = "cluster trimslots";
@@ -58,10 +58,10 @@ impl CommandNames {
         (!self.0.is_empty()).then_some(self)
     }
 
-    /// Adds other names, as far as there is room.
+    /// Adds the names from `other`, up to the maximum number of names.
     pub fn merge(&mut self, other: Self) {
-        let room = NAMES_MAX.saturating_sub(self.0.len());
-        self.0.extend(other.0.into_iter().take(room));
+        let capacity_left = NAMES_MAX.saturating_sub(self.0.len());
+        self.0.extend(other.0.into_iter().take(capacity_left));
     }
 
     /// Whether there are no names.
@@ -127,9 +127,9 @@ fn info_confirms(info: &str, name: &str) -> bool {
     })
 }
 
-fn not_replayable(what: &str) -> RedisError {
+fn not_replayable(description: &str) -> RedisError {
     let message = format!(
-        "the AOF contains {what}, which a restore cannot replay; use the default `method: replication`, or run BGREWRITEAOF on the server"
+        "the AOF contains {description}, which a restore cannot replay; use the default `method: replication`, or run BGREWRITEAOF on the server"
     );
     RedisError::new(ErrorKind::Unsupported, message)
 }

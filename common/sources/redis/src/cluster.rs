@@ -31,11 +31,11 @@ pub struct Node {
     pub(crate) port: u16,
     pub(crate) is_myself: bool,
     pub(crate) is_failed: bool,
-    /// The id of its primary, or `-`.
+    /// The ID of the node's primary, or `-`.
     pub(crate) primary: String,
     /// The slots it serves.
     pub slots: Vec<SlotRange>,
-    /// A node reports this only about itself.
+    /// Whether the node is importing or exporting slots. A node reports this only about itself.
     pub(crate) is_migrating: bool,
 }
 

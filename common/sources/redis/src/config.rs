@@ -121,7 +121,7 @@ pub(crate) struct Url {
 }
 
 impl Url {
-    /// Errors do not repeat the URL, because it may contain a password.
+    /// Parses a URL. Errors do not repeat it, because it may contain a password.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let malformed =
             || RedisError::invalid("the URL must be redis://HOST:PORT, rediss://HOST:PORT or unix:///PATH");

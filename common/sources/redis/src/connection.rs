@@ -19,13 +19,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Largest password file. Cloud access tokens take a few kilobytes.
+/// Maximum size of a password file. Cloud access tokens take a few kilobytes.
 const PASSWORD_MAX: usize = 16 << 10;
-/// Largest reply. A server's default `proto-max-bulk-len` rejects a larger value in `RESTORE`.
+/// Maximum size of a reply. A server's default `proto-max-bulk-len` rejects a larger value in `RESTORE`.
 const REPLY_MAX: u64 = 513 << 20;
 /// Pause between two `INFO` calls while waiting for a server.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Limit for a background save or AOF rewrite.
+/// Timeout for a background save or AOF rewrite.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// The agent's unit has no `CAP_DAC_OVERRIDE`, so the permissions of a socket also apply to root.
 const SOCKET_ADVICE: &str = "connecting requires write permission on the socket: set `unixsocketperm 770` on the server and \
@@ -283,12 +283,12 @@ impl Connection {
         ))
     }
 
-    /// Sets the limit for the server's silence.
+    /// Sets how long a read or write may wait for the server.
     pub(crate) fn set_timeout(&mut self, timeout: Duration) {
         self.stream.set_timeout(timeout);
     }
 
-    /// The socket. All replies must have been read, or the parser may have buffered some bytes.
+    /// Returns the socket. All replies must have been read, or the parser may have buffered some bytes.
     pub(crate) fn into_stream(self) -> Box<dyn Stream> {
         self.stream
     }

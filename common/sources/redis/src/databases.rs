@@ -1,9 +1,10 @@
-//! Finds the highest database number that a sequence of commands names. A server needs that database to replay them.
+//! Finds the highest database number that a sequence of commands refers to. A server needs that database to replay
+//! them.
 
-/// Longest argument that can be a database number.
+/// Maximum length of an argument that can be a database number.
 const NUMBER_LEN_MAX: usize = 10;
 
-/// Receives the arguments of each command in parts.
+/// Tracks the highest database number. Arguments are passed in incrementally.
 #[derive(Clone, Default)]
 pub(crate) struct DatabaseTracker {
     /// The index of the current command's first argument that can be a database. The name has index 0.

@@ -1,4 +1,4 @@
-//! Errors. Their text reaches the controllers, so it never contains keys, values or passwords.
+//! The crate's error type. Error messages reach the controllers, so they never contain keys, values or passwords.
 
 use holdfast_core::{ErrorKind, HasKind};
 use std::io;

@@ -7,21 +7,22 @@ use crate::{RedisError, Result, ServerVersion, splitter::Splitter};
 use holdfast_core::{StreamId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// Most earlier IDs that are kept. A snapshot is compared with the history shortly after it was taken.
+/// Maximum number of earlier IDs that are kept. A snapshot is compared with the history shortly after it was taken.
 const EARLIER_MAX: usize = 64;
 /// A stream that lasts this many milliseconds resets the backoff.
 const STABLE_AFTER: u64 = 600_000;
 /// The longest backoff is two to this power, in seconds.
 const BACKOFF_EXPONENT_MAX: u32 = 8;
 
-/// The cursor of a Redis stream.
+/// The replication ID history of a Redis stream, stored as the stream's cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The stream.
+    /// The stream's ID, which is derived from its start time.
     pub stream: StreamId,
     /// The current replication ID.
     pub id: String,
-    /// The server with which the stream began. A newer one begins another stream, because it may use other commands.
+    /// The server version with which the stream began. A newer version starts a new stream, because it may use other
+    /// commands.
     pub server: Option<ServerVersion>,
     /// The stream's first offset.
     start: u64,
@@ -73,13 +74,14 @@ impl History {
         offset >= self.start && (self.id == id || self.earlier.iter().any(is_earlier))
     }
 
-    /// The stored form.
+    /// Serialises the history.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// The stored form, with the state of a splitter at the end of the stream. The stream may end inside a command.
+    /// Serialises the history with the splitter's state at the end of the stream, because the stream may end inside a
+    /// command.
     #[must_use]
     pub fn encode_with(&self, splitter: &Splitter) -> Vec<u8> {
         #[derive(Serialize)]

@@ -1,4 +1,4 @@
-//! The reply to `INFO`.
+//! Parses the reply to `INFO`.
 
 use crate::{Product, RedisError, Result, ServerVersion};
 use holdfast_core::ErrorKind;

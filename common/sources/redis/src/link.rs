@@ -13,11 +13,11 @@ use std::{
 
 /// Servers close a link that has been silent for `repl-timeout`.
 const ACK_INTERVAL: Duration = Duration::from_secs(1);
-/// Limit for the reply to `PSYNC`, and for the creation of a backlog. Both may include a fork.
+/// Timeout for the reply to `PSYNC`, and for the creation of a backlog. Both may include a fork.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest reply to `PSYNC`.
+/// Maximum length of the reply to `PSYNC`.
 const LINE_MAX: u64 = 1024;
-/// Seconds that are assumed for `repl-backlog-ttl` if it cannot be read.
+/// The assumed `repl-backlog-ttl` in seconds, if the setting cannot be read.
 const BACKLOG_TTL_ASSUMED: u64 = 180;
 
 /// An established link.
@@ -62,7 +62,7 @@ impl Link {
             self.acknowledged_at = Instant::now();
             let ack = cmd("REPLCONF").arg("ACK").arg(0).get_packed_command();
             let stream = self.stream.get_mut();
-            // The bytes that a failed link has already delivered are still read.
+            // Ignore write errors, so that the bytes already received on a failed link are still read.
             let _ = stream.write_all(&ack).and_then(|()| stream.flush());
         }
         match self.stream.read(buffer) {

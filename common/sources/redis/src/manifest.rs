@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 /// The manifest's path in a snapshot.
 pub const PATH: &str = "/redis/backup.json";
-/// Largest manifest: enough for every slot to be a separate range.
+/// Maximum size of a manifest: enough for every slot to be a separate range.
 pub const LEN_MAX: usize = 4 << 20;
 /// The layout version that this release writes and reads.
 pub const FORMAT: u32 = 1;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 const ATOMIC_COMMAND: &str = "cluster|syncslots";
 /// The command with which a node receives a key during a classic migration.
 const CLASSIC_COMMAND: &str = "restore-asking";
-/// The states in which a migration of Valkey has ended.
+/// The final states of a Valkey migration.
 const FINAL_STATES: [&str; 3] = ["success", "failed", "cancelled"];
 
 /// What a primary reports about slot migrations.

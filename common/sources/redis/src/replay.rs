@@ -1,7 +1,7 @@
 //! Selects the commands that lead from a snapshot to a point in time.
 //!
-//! A record has the time of its arrival, so a command is never earlier in the journal than it was on the server. It can be much
-//! later, for example after an outage of the agent. Only heartbeats show that nothing was outstanding.
+//! Each record is stamped with its arrival time, which is never earlier than the command's execution on the server. It
+//! can be much later, for example after an outage of the agent. Only heartbeats prove that no command was outstanding.
 
 use crate::{
     Result,
@@ -21,7 +21,7 @@ pub struct Replay {
     target: Option<UnixMillis>,
     /// The last heartbeat up to the target, or the start of the backup.
     confirmed: UnixMillis,
-    /// The increment at the target, once a later record has been seen.
+    /// The extent of the increment at the target, set once a later record has been seen.
     cut: Option<Complete>,
     /// The first heartbeat after the target.
     next: Option<UnixMillis>,

@@ -16,14 +16,14 @@ use std::{
 
 /// Length of the random marker that ends a diskless transfer.
 const MARKER_LEN: usize = 40;
-/// Longest line before the RDB.
+/// Maximum length of a line before the RDB.
 const LINE_MAX: u64 = 1024;
 /// A server sends one empty line per second while it prepares the RDB. This allows six hours.
 const KEEPALIVES_MAX: usize = 6 * 3600;
-/// Limit for a diskless transfer. The server's child process and its copied memory exist until the transfer ends.
+/// Timeout for a diskless transfer. The server's child process and its copied memory exist until the transfer ends.
 const DISKLESS_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 const BUFFER_LEN: usize = 256 << 10;
-/// The part of an RDB that is searched for the selected database.
+/// Number of leading bytes of an RDB that are searched for the selected database.
 const RDB_START_LEN: u64 = 1024;
 const ADVICE: &str = "if the server does not permit replication, set `method: scan` in the source";
 
@@ -51,8 +51,8 @@ pub fn fetch_with_position(
     let mut transfer = Transfer::begin(input).map_err(advise)?;
     let mut start = Vec::new();
     (&mut transfer).take(RDB_START_LEN).read_to_end(&mut start)?;
-    let both = transfer.position.take().zip(rdb::stream_database(&start));
-    let position = both.map(|((id, offset), database)| Position {
+    let reported = transfer.position.take().zip(rdb::stream_database(&start));
+    let position = reported.map(|((id, offset), database)| Position {
         id,
         offset,
         database,

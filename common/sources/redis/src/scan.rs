@@ -19,7 +19,7 @@ pub struct DumpedKey {
 }
 
 impl DumpedKey {
-    /// The size of its name and its serialised value. A server needs more memory than that.
+    /// The combined size of the key's name and serialised value. A server needs more memory than that.
     #[must_use]
     pub fn serialised_len(&self) -> usize {
         self.name.len() + self.payload.len()

@@ -5,9 +5,10 @@
 use crate::{RedisError, Result, aof::CommandNames, databases::DatabaseTracker};
 use serde::{Deserialize, Serialize};
 
-/// Longest count or length line, including its terminator.
+/// Maximum length of a count or length line, including its terminator.
 const LINE_MAX: usize = 24;
-/// Longest command name that is examined. Every longer name is that of an unknown write, and is recorded as empty.
+/// Maximum length of a command name that is examined. A longer name is treated as an unknown write, and is recorded as
+/// empty.
 const NAME_MAX: u64 = 64;
 /// Commands that change no data. Replaying Sentinel's `PUBLISH` messages could merge two installations.
 const OMITTED: [&str; 4] = ["ping", "replconf", "publish", "spublish"];
@@ -21,17 +22,17 @@ pub struct Complete {
     pub writes: u64,
 }
 
-/// Copies the commands that belong in an AOF. The input may be divided at any byte.
+/// Copies the commands that belong in an AOF. The input may be split at any byte.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Splitter {
     expected: Expected,
-    /// The current line, as far as it has arrived.
+    /// The bytes of the current line received so far.
     line: Vec<u8>,
     /// The start of the current command, until its name is known.
     head: Vec<u8>,
     name_len: usize,
     role: Option<Role>,
-    /// Arguments of the current command that have not ended.
+    /// Number of arguments left in the current command.
     arguments: u64,
     in_transaction: bool,
     #[serde(skip)]
@@ -44,6 +45,7 @@ pub struct Splitter {
     databases: DatabaseTracker,
 }
 
+/// The next element of the RESP framing that the parser expects.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 enum Expected {
     #[default]
@@ -53,6 +55,7 @@ enum Expected {
     Terminator,
 }
 
+/// How a command affects the output, as determined by its name.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Role {
     Omitted,
@@ -247,9 +250,9 @@ mod tests {
             bytewise.feed(&input[len - 1..len], &mut output).unwrap();
             let complete = &output[..bytewise.complete().len as usize];
             assert!(kept.iter().any(|kept| kept == complete), "{len}");
-            let mut whole = Splitter::default();
-            whole.feed(&input[..len], &mut Vec::new()).unwrap();
-            assert_eq!(whole.complete(), bytewise.complete());
+            let mut at_once = Splitter::default();
+            at_once.feed(&input[..len], &mut Vec::new()).unwrap();
+            assert_eq!(at_once.complete(), bytewise.complete());
         }
         assert_eq!(output, kept[3]);
         assert_eq!(bytewise.complete().writes, 2);

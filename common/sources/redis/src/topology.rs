@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Most shards of a cluster. Each takes up to four of a snapshot's 1024 trees.
+/// Maximum number of shards in a cluster. Each takes up to four of a snapshot's 1024 trees.
 pub const SHARDS_MAX: usize = 250;
 /// How long a replica may take to reach the offset its primary had when the backup started.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,15 +17,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Limit for connecting, and for the first reply: a frozen server still accepts connections.
+/// Timeout for connecting, and for the first reply: a frozen server still accepts connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Limit for later silence. Forking a large server or dumping a large key can take this long.
+/// Timeout for later reads and writes. Forking a large server or dumping a large key can take this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often a blocked call checks for cancellation.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) trait Stream: Read + Write + Send {
-    /// Replaces the limit for silence. A read that times out can be repeated.
+    /// Replaces the idle timeout. A read that times out can be repeated.
     fn set_timeout(&mut self, timeout: Duration);
 }
 
@@ -119,7 +119,8 @@ pub(crate) fn connect(
     Ok(Box::new(StreamOwned::new(session, socket)))
 }
 
-/// Retries calls on a socket with a short timeout until they succeed, time out or are cancelled.
+/// Retries calls on a socket that has a short timeout of its own, until they succeed, exceed `timeout` or are
+/// cancelled.
 struct Cancellable<S> {
     socket: S,
     cancel: Arc<AtomicBool>,

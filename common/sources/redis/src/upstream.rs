@@ -8,15 +8,15 @@ use holdfast_core::{ErrorKind, format_size};
 use redis::cmd;
 use std::time::Duration;
 
-/// Limit for the reply to `INFO`. A later reply could not confirm anything.
+/// Timeout for the reply to `INFO`. A later reply could not confirm anything.
 const INFO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default of `repl-ping-replica-period`, in seconds.
 const PING_PERIOD_DEFAULT: u64 = 10;
 /// Seconds by which a primary's `PING` may be late before the replica's link counts as down.
 const PING_DELAY_MAX: u64 = 2;
-/// A smaller backlog rarely outlasts a restart of the agent on a busy server.
+/// Minimum recommended backlog size. A smaller backlog rarely outlasts a restart of the agent on a busy server.
 const BACKLOG_MIN: u64 = 16 << 20;
-/// Most replicas that are counted.
+/// Maximum number of replicas that are counted.
 const REPLICAS_MAX: u64 = 1024;
 
 /// The server to follow.
@@ -174,7 +174,7 @@ impl Monitor {
     }
 }
 
-/// A connection that is opened again after a failure.
+/// A connection for polling, which is reopened after a failure.
 struct Polled {
     address: Address,
     connection: Option<Connection>,

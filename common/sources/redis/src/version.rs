@@ -53,7 +53,7 @@ impl ServerVersion {
         format!("{major}.{minor}.{patch}")
     }
 
-    /// Whether Holdfast supports it: 7.0 introduced the multi-part AOF and `PEXPIRETIME`.
+    /// Whether Holdfast supports this version: 7.0 introduced the multi-part AOF and `PEXPIRETIME`.
     #[must_use]
     pub fn is_supported(self) -> bool {
         self.version[0] >= 7
@@ -76,7 +76,7 @@ impl ServerVersion {
         self.is_supported() && (is_successor || producer.rdb_version().is_some_and(|rdb| rdb <= readable))
     }
 
-    /// The RDB version it writes, or `None` if only its successors are known to read it.
+    /// The RDB version that this server writes, or `None` if only its successors are known to read it.
     fn rdb_version(self) -> Option<u32> {
         match (self.product, self.version) {
             (Product::Redis, [7, 0..=1, _]) => Some(10),

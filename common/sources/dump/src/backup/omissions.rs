@@ -24,7 +24,7 @@ const DATABASE: &str = "SELECT json_build_object(
     'has_local_money', 1000::money::text <> '$1,000.00' AND EXISTS (SELECT FROM pg_attribute
         WHERE atttypid IN (SELECT oid FROM pg_type WHERE 'money'::regtype IN (oid, typelem, typbasetype)) AND attrelid >= 16384))";
 
-/// What the archive of one database lacks, and what a restore needs to know beforehand.
+/// The objects that the archive of one database lacks, and the settings that a restore needs beforehand.
 #[derive(Deserialize)]
 pub(super) struct Omissions {
     pub extensions: Vec<String>,

@@ -28,7 +28,8 @@ impl Entry {
         kinds.iter().any(|kind| self.after(kind).is_some())
     }
 
-    /// Whether this is the comment on an index or a constraint. It takes the section of the preceding entry in a list.
+    /// Whether this is the comment on an index or a constraint. `pg_restore` assigns it to the section of the preceding
+    /// entry in a list.
     pub fn is_key_comment(&self) -> bool {
         let object = self.after("COMMENT").and_then(|rest| rest.split_once(' '));
         object.is_some_and(|(_, object)| object.starts_with("INDEX ") || object.starts_with("CONSTRAINT "))

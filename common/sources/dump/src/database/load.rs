@@ -14,14 +14,14 @@ use crate::{
 };
 use std::{fs::File, io::Read as _, os::unix::fs::FileExt as _};
 
-/// The start of an archive that contains its session settings.
+/// Number of bytes at the start of an archive that are searched for its session settings.
 const HEADER_LEN: u64 = 4096;
 const PRE_DATA: &str = "--section=pre-data";
 const DATA: &str = "--section=data";
 const POST_DATA: &str = "--section=post-data";
-/// The entries that a foreign key needs, and the foreign keys.
+/// The kinds of entry for foreign keys and for the objects that they need.
 const KEYS: [&str; 3] = ["INDEX", "CONSTRAINT", "FK CONSTRAINT"];
-/// The entries after the rows that may be peripheral.
+/// The kinds of post-data entry that may be peripheral, that is, dispensable for a usable database.
 const OPTIONAL: [&str; 7] = [
     "COMMENT",
     "DEFAULT ACL",
@@ -69,7 +69,7 @@ impl Archive<'_> {
         failures.extend(self.try_load(client, &[&jobs, POST_DATA], &essential)?);
         failures.extend(self.try_load(client, &[POST_DATA], &optional)?);
         failures.extend(self.refresh_views(client, &refreshes)?);
-        // It evaluates the expressions of indexes.
+        // `ANALYZE` evaluates index expressions, so it needs the search path.
         let path = literal(self.search_path.unwrap_or_default());
         if let Err(error) = client.execute(&format!(
             "SELECT set_config('search_path', {path}, false); ANALYZE;"
@@ -109,7 +109,8 @@ impl Archive<'_> {
         self.try_load(client, &[DATA], &jobs)
     }
 
-    /// The tables of a skipped extension do not exist, so their rows are skipped too.
+    /// Loads the rows of extension tables. The tables of a skipped extension do not exist, so their rows are skipped
+    /// too.
     fn load_extension_data(
         &self,
         client: &Client,
@@ -149,7 +150,7 @@ impl Archive<'_> {
                 .relations()
                 .any(|(schema, name)| failure.mentions(&format!("{schema}.{name}")))
         };
-        // Rows would be missing without a partition.
+        // If a partition could not be attached, rows would be missing.
         if let Some(failure) = (failures.iter())
             .find(|failure| is_own(failure) && failure.statement.contains(" ATTACH PARTITION "))
         {
@@ -181,19 +182,19 @@ impl Archive<'_> {
         Ok(Entry::parse_all(&list.output(&[], Some(QUERY_TIMEOUT))?))
     }
 
-    /// Stops at the first error.
+    /// Runs `pg_restore` on the whole archive, and stops at the first error.
     pub(super) fn load(&self, client: &Client, arguments: &[String]) -> Result<()> {
         let arguments = arguments.iter().map(String::as_str).chain(["--exit-on-error"]);
         self.run(&self.in_dump_locale(client), &arguments.collect::<Vec<_>>(), "")
     }
 
-    /// Stops at the first error.
+    /// Runs `pg_restore` on `entries`, and stops at the first error.
     fn load_entries(&self, client: &Client, arguments: &[&str], entries: &[&Entry]) -> Result<()> {
         let arguments = [arguments, &["--exit-on-error"]].concat();
         self.run_entries(&self.in_dump_locale(client), &arguments, entries)
     }
 
-    /// Continues after errors, and returns them.
+    /// Runs `pg_restore` on `entries`, continues after errors, and returns them.
     fn try_load(&self, client: &Client, arguments: &[&str], entries: &[&Entry]) -> Result<Vec<Failure>> {
         tolerate(self.run_entries(&self.in_dump_locale(client), arguments, entries))
     }
@@ -229,8 +230,9 @@ impl Archive<'_> {
         format!("--jobs={}", self.jobs)
     }
 
-    /// `pg_restore` has no option for the search path: each connection runs a statement that is stored in the archive.
-    /// This overwrites it with one of the same length, so that all offsets remain valid.
+    /// Keeps the archive from overriding the session's search path. `pg_restore` has no option for that: each
+    /// connection runs a statement that is stored in the archive. This function overwrites that statement with one of
+    /// the same length, so that all offsets remain valid.
     fn keep_session_search_path(&self) -> Result<()> {
         let file = File::options().read(true).write(true).open(self.path)?;
         let mut header = Vec::new();
@@ -271,7 +273,7 @@ fn require_peripheral(failures: &[Failure]) -> Result<()> {
     })
 }
 
-/// A skipped extension is the likely cause of a later error.
+/// Converts a failure to an error. If an extension was skipped, the error starts with that likely cause.
 fn explain(failure: &Failure, all: &[Failure]) -> DumpError {
     match all.iter().find(|other| other.is_extension()) {
         Some(extension) => extension

@@ -2,9 +2,9 @@
 
 use crate::{DumpError, error::STDERR_MAX};
 
-/// Characters that are reported of a statement.
+/// Maximum number of characters that are reported of a statement.
 const STATEMENT_LEN_MAX: usize = 200;
-/// Failures that are reported individually.
+/// Maximum number of failures that are reported individually.
 const NOTES_MAX: usize = 10;
 const ERROR_PREFIX: &str = "pg_restore: error: ";
 const COUNT_PREFIX: &str = "pg_restore: warning: errors ignored on restore: ";
@@ -37,7 +37,7 @@ pub(crate) struct Failure {
     /// The start of the statement, without values. It is empty if the program did not report it.
     pub statement: String,
     pub error: DumpError,
-    /// Whether the caller knows that it is peripheral, whatever the statement.
+    /// Whether the caller has marked the failure as peripheral, whatever the statement.
     pub is_optional: bool,
 }
 
@@ -50,7 +50,8 @@ impl Failure {
         }
     }
 
-    /// Returns nothing unless the program reached the end of the archive and every error was recognised.
+    /// Parses the failures in the output of `pg_restore`. Returns none unless it reached the end of the archive and
+    /// every error was recognised.
     pub fn parse_all(stderr: &str, hidden: &[String]) -> Vec<Self> {
         // The reported number of errors is wrong in a parallel run. The start of a long output is lost.
         let is_finished = stderr

@@ -63,7 +63,8 @@ pub(super) struct Sequence {
     pub(super) column: String,
     pub(super) value: Option<i64>,
     pub(super) is_ascending: bool,
-    /// Otherwise only the column's default refers to it, and it is not dropped with the table.
+    /// Whether the column owns the sequence. Otherwise only the column's default refers to it, and it is not dropped
+    /// with the table.
     pub(super) is_owned: bool,
 }
 

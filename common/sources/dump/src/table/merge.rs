@@ -14,13 +14,13 @@ pub(super) const COUNT: &str = "\\set written :ROW_COUNT\n";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Triggers {
-    /// They fire for the rows that are written.
+    /// Triggers fire for the rows that are written.
     Fire,
-    /// They are disabled within the restore's transaction.
+    /// Triggers are disabled within the restore's transaction.
     Disable,
 }
 
-/// The column list of `COPY` or `INSERT`. SQL has no empty list.
+/// The column list of `COPY` or `INSERT`. It is omitted if there are no columns, because SQL has no empty list.
 pub(super) fn column_names(columns: &[&Column]) -> String {
     if columns.is_empty() {
         return String::new();
@@ -31,6 +31,7 @@ pub(super) fn column_names(columns: &[&Column]) -> String {
     )
 }
 
+/// Builds the statements that merge rows into one existing table.
 pub(super) struct Merge<'m> {
     /// The quoted name of the table.
     pub name: String,
@@ -51,18 +52,18 @@ impl Merge<'_> {
         (!names.is_empty()).then(|| list(names.iter().map(|name| format!("{name:?}"))))
     }
 
-    /// The columns whose values may differ from those in the backup.
+    /// Notes on the columns whose values may differ from those in the backup.
     pub fn differences(&self, backup: &Table) -> Vec<String> {
         let describe = |column: &Column| {
-            let (name, now) = (&column.name, &column.r#type);
+            let (name, new_type) = (&column.name, &column.r#type);
             let original = backup.columns.iter().find(|original| original.name == *name);
             Some(match original {
                 None => format!("column {name:?} is not in the backup, so inserted rows get its default"),
                 Some(original) if column.is_generated && !original.is_generated => {
                     format!("column {name:?} is generated on the target, so its values are computed again")
                 }
-                Some(Column { r#type: before, .. }) if before != now => {
-                    format!("the values of column {name:?} are converted from {before} to {now}")
+                Some(Column { r#type: old_type, .. }) if old_type != new_type => {
+                    format!("the values of column {name:?} are converted from {old_type} to {new_type}")
                 }
                 Some(_) if self.replace && column.is_always_identity && !self.table.key.contains(name) => {
                     format!("the identity column {name:?} keeps its value in replaced rows")
@@ -73,7 +74,7 @@ impl Merge<'_> {
         self.table.columns.iter().filter_map(describe).collect()
     }
 
-    /// A script that also sets the variable `written`.
+    /// The merge script, which also sets the `psql` variable `written`.
     pub fn script(&self, triggers: Option<Triggers>) -> String {
         match triggers.filter(|_| self.triggers().next().is_some()) {
             None => self.upsert(),
@@ -88,7 +89,8 @@ impl Merge<'_> {
         }
     }
 
-    /// Unlike `session_replication_role`, this needs no superuser and keeps foreign keys checked.
+    /// The statements that enable or disable the triggers. Unlike `session_replication_role`, they need no superuser
+    /// and keep foreign keys checked.
     fn switch_triggers(&self, enable: bool) -> String {
         let statement = |trigger: &Trigger| {
             let action = match (enable, trigger.mode) {
@@ -137,8 +139,9 @@ impl Merge<'_> {
         format!("{} ON CONFLICT ({key}) DO {action};\n{COUNT}", self.insert())
     }
 
-    /// Avoids `ON CONFLICT`, which would fire `BEFORE INSERT` triggers even for rows that exist.
-    /// Existing rows are removed from the input first, because a rule evaluates the input again after the insert.
+    /// Merges with separate statements, because `ON CONFLICT` would fire `BEFORE INSERT` triggers even for rows that
+    /// exist. Existing rows are removed from the input first, because a rule evaluates the input again after the
+    /// insert.
     fn update_and_insert(&self) -> String {
         let only = if self.table.kind == 'p' { "" } else { "ONLY" };
         let (table, insert) = (format!("{only} {} t", self.name), self.insert());

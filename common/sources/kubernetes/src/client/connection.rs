@@ -2,10 +2,10 @@
 //!
 //! Its errors and logs can quote a kubeconfig or the output of a credential plugin, so neither is passed on.
 
-use http_body::Body as _;
 use super::{POLL_INTERVAL, Transport};
 use crate::{ClusterConfig, KubeError, Result};
 use holdfast_core::ErrorKind;
+use http_body::Body as _;
 use kube::{
     Config,
     client::Body,

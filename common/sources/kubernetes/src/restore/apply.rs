@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The most passes over refused objects, and the most consecutive ones in which none is accepted.
+/// Maximum number of passes over refused objects, and of consecutive passes in which none is accepted.
 const ROUNDS_MAX: usize = 20;
 const IDLE_ROUNDS_MAX: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -97,7 +97,7 @@ struct Run<'r> {
     writer: Writer<'r>,
     items: &'r [Item],
     audience: Audience,
-    /// What was done with each item.
+    /// The action taken for each item.
     actions: Vec<Option<Action>>,
     /// The reason of each failure, by the index of its item.
     failures: BTreeMap<usize, String>,
@@ -125,7 +125,8 @@ impl Run<'_> {
         Ok(false)
     }
 
-    /// Runs before any write, because a controller replaces a missing claim or Secret with a new one.
+    /// Notes the required objects that the target lacks. This runs before any write, because a controller would replace
+    /// a missing claim or Secret with a new one.
     fn note_missing(&mut self, required: &BTreeSet<Identity>) -> Result<()> {
         for id in required {
             let note = match self.writer.client.find(&id.url()) {
@@ -142,7 +143,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Webhooks cannot precede the workloads, because their own backends are among those.
+    /// Notes the mutating webhooks that could not act on the restored Pods. Webhooks cannot be restored before the
+    /// workloads, because their own backends are workloads.
     fn note_mutators(&mut self, mutators: &[Identity]) {
         if !self
             .items

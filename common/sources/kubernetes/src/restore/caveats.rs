@@ -1,4 +1,4 @@
-//! Recognises objects that will not work as they did, although the target accepts them.
+//! Recognises objects that the target accepts, but that will behave differently than in the original cluster.
 
 use super::sanitise::{SNAPSHOT_CONTENTS, starts_when_created};
 use crate::object::{VOLUMES, items, text};

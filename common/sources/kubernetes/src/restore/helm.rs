@@ -35,7 +35,8 @@ pub(super) fn is_superseded(client: &Client, id: &Identity, saved: &Value) -> Ou
         .any(|record| revision(record) > revision(saved)))
 }
 
-/// Returns `None` if the object is a release record that cannot be decoded.
+/// Renames namespaces within a release record, and leaves other objects unchanged. Returns `None` if the record cannot
+/// be decoded.
 pub(super) fn rename(mapping: &Mapping, resource: &str, object: &mut Value) -> Option<()> {
     let is_release =
         object["metadata"]["labels"]["owner"] == "helm" && matches!(resource, "secrets" | "configmaps");
@@ -101,7 +102,7 @@ fn rename_manifest(mapping: &Mapping, parent: &mut Value) -> Option<()> {
     Some(())
 }
 
-/// The separator took the document's final line break, which a block scalar needs.
+/// Parses one document of a manifest. Splitting removed its final line break, which a block scalar needs.
 fn parse_document(document: &str) -> Option<Value> {
     yaml::parse(format!("{document}\n").as_bytes())
 }

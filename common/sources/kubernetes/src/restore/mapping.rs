@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 /// New names by old name.
 pub(super) type Mapping = BTreeMap<String, String>;
 
+/// Renames the namespaces that `object` belongs to or refers to.
 pub(super) fn apply(mapping: &Mapping, object: &mut Value) {
     let rename = |value: &mut Value, pointer: &str| {
         if let Some(Value::String(name)) = value.pointer_mut(pointer)

@@ -9,7 +9,7 @@ const FIRST_WORKLOAD: &str = "pods";
 /// The first resource that can make the server refuse other objects.
 const FIRST_RESTRICTION: &str = "resourcequotas";
 
-/// Data precedes the workloads and operators that would otherwise generate it anew. Revisions precede their
+/// Data precedes the workloads and operators that would otherwise generate it again. Revisions precede their
 /// controllers, which adopt them.
 const ORDER: &[&str] = &[
     DEFINITIONS,

@@ -1,4 +1,5 @@
-//! Translates owner references. The garbage collector deletes an object whose owner's UID does not exist.
+//! Translates owner references to the UIDs in the target. Kubernetes' garbage collector deletes an object whose owner's
+//! UID does not exist.
 
 use crate::{
     Client,
@@ -42,7 +43,7 @@ impl Owners {
         self.0.insert(original_uid.into(), Some(current));
     }
 
-    /// An omitted object is looked up by name, like one that is not part of the restore.
+    /// Removes an omitted object, so that it is looked up by name like one that is not part of the restore.
     pub(super) fn forget(&mut self, original_uid: &str) {
         self.0.remove(original_uid);
     }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The files of a snapshot.
 pub trait Files {
-    /// Their paths, relative to [`layout::ROOT`].
+    /// The files' paths, relative to [`layout::ROOT`].
     fn paths(&self) -> &[String];
 
     /// The content of the file with that index in [`Self::paths`].
@@ -33,20 +33,20 @@ pub trait Files {
 
 /// An object to restore.
 pub(super) struct Item {
-    /// A namespace that the snapshot lacks has no file.
+    /// The index of the object's file; `None` for a namespace that the snapshot lacks.
     file: Option<usize>,
-    /// Its identity in the target.
+    /// The object's identity in the target.
     pub id: Identity,
-    /// Its UID in the original cluster.
+    /// The object's UID in the original cluster.
     pub uid: String,
-    /// Objects outside the restore may depend on it, so it is never replaced.
+    /// Whether objects outside the restore may depend on this one, in which case it is never replaced.
     pub is_shared: bool,
-    /// It is one of the API server's roles or bindings, which are only compared with the target.
+    /// Whether this is one of the API server's own roles or bindings, which are only compared with the target.
     pub is_built_in: bool,
 }
 
 pub(super) struct Plan {
-    /// In the order of creation.
+    /// The objects to restore, in the order of creation.
     pub items: Vec<Item>,
     pub omitted: u64,
     pub notes: Notes,
@@ -356,7 +356,8 @@ impl Selection<'_> {
         is_selected
     }
 
-    /// A mistyped name must not restore nothing, or restore into the original namespace.
+    /// Fails if a filter or namespace matches nothing. A typo must not lead to an empty restore, or to a restore into
+    /// the original namespace.
     fn check_used(&self, paths: &[String]) -> Result<()> {
         let missing = |message: String| Err(KubeError::new(ErrorKind::NotFound, message));
         if let Some(filter) = self.unused_filters.first() {

@@ -12,7 +12,7 @@ pub enum Audience {
 }
 
 impl Audience {
-    /// Follows advice to use `--existing`. An agent does not know whether its job belongs to a plan.
+    /// Text to append to advice about `--existing`. An agent does not know whether its job belongs to a recovery plan.
     pub(super) fn plan_advice(self) -> &'static str {
         match self {
             Self::Local => "",
@@ -22,7 +22,7 @@ impl Audience {
         }
     }
 
-    /// The most objects that a note or a list of failures names.
+    /// Maximum number of objects that a note or a list of failures names.
     pub(super) fn listed_max(self) -> usize {
         match self {
             Self::Local => 20,
@@ -34,7 +34,7 @@ impl Audience {
 /// A successful restore, dry run or test.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// One sentence.
+    /// A one-sentence summary.
     pub summary: String,
     /// Changes and limitations.
     pub notes: Vec<String>,
@@ -42,7 +42,7 @@ pub struct Report {
     pub counts: BTreeMap<&'static str, u64>,
 }
 
-/// The objects that each note concerns: their number and the first names.
+/// Collects notes, each with the number of objects that it concerns and the first names.
 pub(super) struct Notes {
     listed_max: usize,
     groups: BTreeMap<&'static str, (usize, Vec<String>)>,

@@ -42,7 +42,7 @@ pub(super) fn omission(id: &Identity, object: &Value) -> Option<&'static str> {
     is_finished.then_some("omitted because they had finished")
 }
 
-/// Whether every cluster creates the object by itself. There are hundreds, so a report only counts them.
+/// Whether every cluster creates the object automatically. There are hundreds, so a report only counts them.
 ///
 /// `service` is the saved Service of an Endpoints object.
 pub(super) fn is_generated(id: &Identity, object: &Value, service: Option<&Value>) -> bool {
@@ -184,7 +184,7 @@ fn is_token(secret: &Value) -> bool {
     secret["type"] == "kubernetes.io/service-account-token"
 }
 
-/// Bindings, running workloads and issued tokens are never updated.
+/// Whether an existing object may be updated. Storage bindings, running workloads and issued tokens never are.
 pub(super) fn is_replaceable(resource: &str, object: &Value) -> bool {
     match resource {
         VOLUMES | CLAIMS | "pods" | "jobs.batch" => false,

@@ -101,8 +101,8 @@ impl Writer<'_> {
         Ok((action, saved, live))
     }
 
-    /// Whether writing the object would run, or record as current, a version that the target has moved on from.
-    /// If so, it is reported.
+    /// Whether writing the object would run, or record as current, a version that the target has superseded. If so, a
+    /// note is added.
     fn is_outdated(&mut self, id: &Identity, saved: &Value) -> Outcome<bool> {
         if helm::is_superseded(self.client, id, saved)? {
             self.notes.add(
@@ -178,8 +178,8 @@ impl Writer<'_> {
         Ok(stored)
     }
 
-    /// The cluster deletes a claim whose owner's UID does not exist, and a template cannot be changed later.
-    /// Returns whether an owner was dropped.
+    /// Translates the owner references in claim templates, and returns whether an owner was dropped. The cluster
+    /// deletes a claim whose owner's UID does not exist, and a template cannot be changed later.
     fn translate_claim_owners(&mut self, id: &Identity, object: &mut Value) -> Outcome<bool> {
         let mut lacks_owner = false;
         for template in items_mut(object, CLAIM_TEMPLATES) {
@@ -198,7 +198,7 @@ impl Writer<'_> {
         Ok(lacks_owner)
     }
 
-    /// An update keeps the UID, so the object's dependents survive.
+    /// Updates an existing object in place. That keeps its UID, so its dependents survive.
     fn replace(&mut self, id: &Identity, mut object: Value, live: &Value) -> Outcome<Value> {
         sanitise::clean(&id.resource, &mut object);
         for key in ["uid", "resourceVersion", "ownerReferences", "finalizers"] {
@@ -216,7 +216,8 @@ impl Writer<'_> {
         self.send("PUT", &id.url(), id, object)
     }
 
-    /// Each repetition removes a port or ends strict validation, so the loop ends.
+    /// Sends an object, and retries with adjustments if it is refused. Each retry removes a port or disables strict
+    /// validation, so the loop terminates.
     fn send(&mut self, method: &str, url: &str, id: &Identity, mut object: Value) -> Outcome<Value> {
         let (mut validation, mut ports) = ("Strict", Vec::new());
         let stored = loop {
@@ -252,7 +253,8 @@ impl Writer<'_> {
         Ok(stored)
     }
 
-    /// Sets what creation cannot set. An object that has vanished is reported by the final read.
+    /// Sets the owners, status and field managers, which creation cannot set. An object that has vanished is reported
+    /// by the final read.
     pub(super) fn complete(&mut self, item: &Item) -> Outcome<()> {
         let saved = item.load(self.files, self.options)?;
         match self.patch_metadata(&item.id, &saved) {

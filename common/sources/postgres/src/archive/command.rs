@@ -1,38 +1,40 @@
-//! The texts of `archive_command` and `restore_command`.
+//! Builds the values of `archive_command` and `restore_command`.
 //!
-//! A server first replaces `%p` by the file's path from the data directory, `%f` by its name and `%%` by `%`, then
-//! gives the line to `/bin/sh`. So each word is quoted for the shell, and each `%` doubled. As a value in a settings
-//! file it is quoted once more (`settings.rs`). Source: the documentation of these settings; tried with a real shell
-//! and server (`tests/`).
+//! The server replaces `%p` by the file's path relative to the data directory, `%f` by its name and `%%` by `%`, and
+//! then passes the line to `/bin/sh`. Each word is therefore quoted for the shell, and each `%` is doubled. In a
+//! settings file, the value is quoted once more (`settings.rs`). Source: the documentation of these settings, confirmed
+//! with a real shell and server (`tests/`).
 
 use crate::error::{PgError, not_one};
 use holdfast_core::limits::PG_COMMAND_MAX;
 
-/// Longest that `%p` becomes, with the longest name that is archived: `pg_wal/` and a backup's note.
+/// Maximum length of `%p` when expanded: `pg_wal/` and the name of a backup history file, the longest name that is
+/// archived.
 const PATH_LEN_MAX: usize = 7 + NAME_LEN_MAX;
-/// Longest that `%f` becomes: `000000010000000000000002.00000028.backup`.
+/// Maximum length of `%f` when expanded, as in `000000010000000000000002.00000028.backup`.
 const NAME_LEN_MAX: usize = 40;
 
-/// The command that calls a program with those arguments, followed by the path and the name of the file to archive.
+/// Builds a command that runs `program` with `arguments`, followed by the path and the name of the file to archive.
 ///
 /// # Errors
-/// `NotOne` for a program that is no absolute path, and for words with a line break or a zero byte; `TooLarge` when
-/// a server would cut the line.
+/// `NotOne` if the program is not an absolute path, or a word contains a line break or a NUL byte; `TooLarge` if the
+/// server would truncate the line.
 pub fn archive_command(program: &str, arguments: &[&str]) -> Result<String, PgError> {
     line(program, arguments, "%p %f")
 }
 
-/// The command that calls a program with those arguments, followed by the name of the file to fetch and the path to
-/// put it.
+/// Builds a command that runs `program` with `arguments`, followed by the name of the file to fetch and its destination
+/// path.
 ///
 /// # Errors
-/// Like [`archive_command`].
+/// Same as [`archive_command`].
 pub fn restore_command(program: &str, arguments: &[&str]) -> Result<String, PgError> {
     line(program, arguments, "%f %p")
 }
 
-/// What is asked for by `%p` and `%f` needs no quotes: servers give names of WAL files only.
-fn line(program: &str, arguments: &[&str], asked: &str) -> Result<String, PgError> {
+/// Joins the quoted words and the placeholders. `%p` and `%f` need no quotes, because the server substitutes only WAL
+/// file names and paths.
+fn line(program: &str, arguments: &[&str], placeholders: &str) -> Result<String, PgError> {
     if !program.starts_with('/') {
         return Err(not_one(
             "a program for the server to call",
@@ -45,20 +47,20 @@ fn line(program: &str, arguments: &[&str], asked: &str) -> Result<String, PgErro
         line.push(' ');
         line.push_str(&command_word(argument)?);
     }
-    // Servers up to 15 cut the line after its replacements, without a word.
+    // PostgreSQL 15 and earlier silently truncate the line after substitution.
     if line.len() + " ".len() * 2 + PATH_LEN_MAX + NAME_LEN_MAX > PG_COMMAND_MAX {
         return Err(PgError::TooLarge {
             what: "a command for the server to call",
             limit: PG_COMMAND_MAX,
         });
     }
-    Ok(format!("{line} {asked}"))
+    Ok(format!("{line} {placeholders}"))
 }
 
-/// One word of a command: quoted for the shell, and with every `%` doubled for the server.
+/// Quotes one word of a command for the shell, and doubles every `%` for the server.
 ///
 /// # Errors
-/// `NotOne` for a word with a line break or a zero byte.
+/// `NotOne` if the word contains a line break or a NUL byte.
 pub fn command_word(word: &str) -> Result<String, PgError> {
     if word.contains(['\n', '\0']) {
         return Err(not_one(
@@ -71,7 +73,7 @@ pub fn command_word(word: &str) -> Result<String, PgError> {
     if !word.is_empty() && word.bytes().all(is_plain) {
         return Ok(word.to_owned());
     }
-    // Between single quotes nothing is special but their end.
+    // Within single quotes, only the closing quote is special.
     Ok(format!("'{}'", word.replace('\'', r"'\''").replace('%', "%%")))
 }
 
@@ -80,7 +82,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// What a server makes of a command before the shell sees it.
+    /// Expands the placeholders as the server does before it runs the shell.
     fn expanded(command: &str, path: &str, name: &str) -> String {
         let mut line = String::new();
         let mut rest = command.chars();
@@ -137,7 +139,7 @@ mod tests {
     }
 
     proptest! {
-        /// Reads a word as the shell does: quotes and backslashes, nothing else may be special.
+        /// Parses the word like a shell. Only quotes and backslashes may be special.
         #[test]
         fn every_word_reaches_the_program_as_it_is(word in "[^\n\0]{0,20}") {
             let quoted = expanded(&command_word(&word).unwrap(), "", "");

@@ -1,4 +1,4 @@
-//! What an archive holds of each timeline, and what is missing in between: for people who look whether it is whole.
+//! Summarises a WAL archive by timeline, including its gaps, so that an operator can check that it is complete.
 
 use crate::{
     archive::gaps::{ArchivedSegments, Run},
@@ -9,35 +9,35 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// One timeline of an archive.
+/// The archived files of one timeline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimelineContents {
     /// The timeline.
     pub timeline: TimelineId,
-    /// The first and the last segment; none where only its history is there.
+    /// The first and the last segment, or `None` if the timeline has no complete segment.
     pub ends: Option<(Segment, Segment)>,
-    /// How many segments there are.
+    /// The number of archived segments.
     pub segments: u64,
-    /// What is missing between them: first and last of each gap.
+    /// The first and last segment of each gap.
     pub gaps: Vec<(Segment, Segment)>,
-    /// What was deleted between them because nobody wants it any more.
+    /// The ranges between the ends that were deleted because they are no longer needed.
     pub deleted: Vec<(Segment, Segment)>,
-    /// The timeline's history is there. The first one has none.
+    /// Whether the timeline's history file is archived. Timeline 1 has none.
     pub has_history: bool,
-    /// Where the timeline ended in the middle of a segment.
+    /// The `.partial` segment, if the timeline ended in the middle of a segment.
     pub partial: Option<Segment>,
 }
 
-/// What files of these names and lengths hold, by timeline. What no server archives is passed over. `deleted` has the first and last name of
-/// what was there once: it is not missing.
+/// Summarises archived files, given by name and length, per timeline. Names that PostgreSQL does not archive are
+/// ignored. `deleted` gives the first and last name of each deliberately deleted range, which is not reported as a gap.
 ///
 /// # Errors
-/// `TooLarge` for more separate runs than are kept.
+/// `TooLarge` if there are too many separate runs of segments.
 pub fn contents<'a>(
     files: impl Iterator<Item = (&'a str, u64)> + Clone,
     deleted: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> Result<Vec<TimelineContents>, PgError> {
-    // All segments of a cluster are of one size, which their own length tells.
+    // All segments of a cluster have the same size, so any segment's length gives it.
     let size = files.clone().find_map(|(name, len)| {
         let size = SegmentSize::new(len).ok()?;
         Segment::parse(name, size).is_ok().then_some(size)
@@ -79,7 +79,7 @@ pub fn contents<'a>(
     let number = |name| {
         Segment::parse(name, size)
             .ok()
-            .map(|of| (of.timeline(), of.number()))
+            .map(|parsed| (parsed.timeline(), parsed.number()))
     };
     let deleted: BTreeMap<TimelineId, Run> = deleted
         .filter_map(|(first, last)| {
@@ -98,16 +98,16 @@ pub fn contents<'a>(
         let Some(contents) = timelines.get_mut(&gap.timeline) else {
             continue;
         };
-        let [before, gone, after] = cut(gap, deleted.get(&gap.timeline));
+        let [before, within_deleted, after] = cut(gap, deleted.get(&gap.timeline));
         contents
             .gaps
             .extend([before, after].into_iter().flatten().filter_map(ends));
-        contents.deleted.extend(gone.and_then(ends));
+        contents.deleted.extend(within_deleted.and_then(ends));
     }
     Ok(timelines.into_values().collect())
 }
 
-/// A gap's part before what was deleted, in it, and behind it.
+/// Splits a gap into the parts before, within and after the deleted range.
 fn cut(gap: Run, deleted: Option<&Run>) -> [Option<Run>; 3] {
     let Some(deleted) = deleted.filter(|run| run.first <= gap.last && gap.first <= run.last) else {
         return [Some(gap), None, None];
@@ -120,9 +120,9 @@ fn cut(gap: Run, deleted: Option<&Run>) -> [Option<Run>; 3] {
         })
     };
     let before = deleted.first.checked_sub(1).and_then(|last| run(gap.first, last));
-    let gone = run(gap.first.max(deleted.first), gap.last.min(deleted.last));
+    let within_deleted = run(gap.first.max(deleted.first), gap.last.min(deleted.last));
     let after = deleted.last.checked_add(1).and_then(|first| run(first, gap.last));
-    [before, gone, after]
+    [before, within_deleted, after]
 }
 
 #[cfg(test)]
@@ -133,20 +133,20 @@ mod tests {
 
     fn shown(files: &[(&str, u64)]) -> Vec<String> {
         let name = |segment: Segment| segment.to_string();
-        let line = |of: TimelineContents| {
-            let ends = of.ends.map(|(first, last)| (name(first), name(last)));
-            let gaps: Vec<_> = of
+        let line = |entry: TimelineContents| {
+            let ends = entry.ends.map(|(first, last)| (name(first), name(last)));
+            let gaps: Vec<_> = entry
                 .gaps
                 .iter()
                 .map(|(first, last)| format!("{first}-{last}"))
                 .collect();
             format!(
                 "{} {ends:?} {} [{}] {} {:?}",
-                of.timeline.get(),
-                of.segments,
+                entry.timeline.get(),
+                entry.segments,
                 gaps.join(" "),
-                of.has_history,
-                of.partial.map(name)
+                entry.has_history,
+                entry.partial.map(name)
             )
         };
         contents(files.iter().copied(), std::iter::empty())
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn an_archive_of_other_segments_has_gaps_where_they_are() {
-        // With segments of 64 MiB, 3F is the last of its 4 GiB, and 00 of the next follows.
+        // With 64 MiB segments, 3F is the last segment of its 4 GiB range, and 00 of the next range follows it.
         let found = shown(&[
             ("00000001000000000000003F", 64 * MIB),
             ("000000010000000100000000", 64 * MIB),

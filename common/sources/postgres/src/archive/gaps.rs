@@ -1,4 +1,4 @@
-//! Which WAL segments are archived, which a recovery needs, and what is missing between.
+//! Tracks which WAL segments are archived, computes which ones WAL replay needs, and finds the missing ones.
 
 use crate::{
     error::PgError,
@@ -9,28 +9,29 @@ use crate::{
 use holdfast_core::limits::PG_ARCHIVE_RANGES_MAX;
 use std::collections::BTreeMap;
 
-/// Consecutive segments of one timeline, by number, both ends included.
+/// An inclusive range of consecutive segment numbers on one timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Run {
     /// The timeline.
     pub timeline: TimelineId,
-    /// Number of the first.
+    /// The number of the first segment.
     pub first: u64,
-    /// Number of the last.
+    /// The number of the last segment.
     pub last: u64,
 }
 
-/// The archived segments of a source, as coalesced runs. They may come in any order and more than once.
+/// The archived segments of a source, stored as coalesced runs. Segments may be inserted in any order and more than
+/// once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchivedSegments {
     size: SegmentSize,
-    /// First to last number, neither overlapping nor touching.
+    /// For each timeline, maps the first number of each run to its last. Runs neither overlap nor touch.
     timelines: BTreeMap<TimelineId, BTreeMap<u64, u64>>,
     count: usize,
 }
 
 impl ArchivedSegments {
-    /// None yet, of that size.
+    /// Creates an empty set for segments of the given size.
     #[must_use]
     pub const fn new(size: SegmentSize) -> Self {
         Self {
@@ -43,7 +44,7 @@ impl ArchivedSegments {
     /// Adds a segment.
     ///
     /// # Errors
-    /// `Refused` for one of another size; `TooLarge` when more separate runs would be needed than are kept.
+    /// `Refused` for a segment of another size; `TooLarge` if there would be too many separate runs.
     pub fn insert(&mut self, segment: Segment) -> Result<(), PgError> {
         if segment.size() != self.size {
             return Err(PgError::Refused {
@@ -59,10 +60,10 @@ impl ArchivedSegments {
         })
     }
 
-    /// Adds consecutive segments.
+    /// Adds a run of consecutive segments.
     ///
     /// # Errors
-    /// `Refused` when they end before they begin or beyond all positions; `TooLarge`.
+    /// `Refused` if the run ends before it starts or beyond the last possible segment; `TooLarge`.
     pub fn insert_run(&mut self, run: Run) -> Result<(), PgError> {
         let Run {
             timeline,
@@ -76,7 +77,8 @@ impl ArchivedSegments {
             });
         }
         let runs = self.timelines.entry(timeline).or_default();
-        // What overlaps or touches becomes part of the new run; numbers are far below 2^64, since segments are large.
+        // Merge overlapping and adjacent runs into the new one. Adding 1 cannot overflow: segments are large, so their
+        // numbers are far below 2^64.
         let (mut low, mut high, mut joined) = (first, last, 0);
         if let Some((start, end)) = runs
             .range(..=first)
@@ -108,10 +110,10 @@ impl ArchivedSegments {
         Ok(())
     }
 
-    /// Adds all of another archive.
+    /// Adds all segments of another archive.
     ///
     /// # Errors
-    /// As for [`Self::insert_run`]; what was added before stays.
+    /// Same as [`Self::insert_run`]. Runs that were added before the error remain.
     pub fn merge(&mut self, other: &Self) -> Result<(), PgError> {
         if other.size != self.size && other.count > 0 {
             return Err(PgError::Refused {
@@ -122,7 +124,7 @@ impl ArchivedSegments {
         other.runs().try_for_each(|run| self.insert_run(run))
     }
 
-    /// Size of its segments.
+    /// The size of the archive's segments.
     #[must_use]
     pub const fn size(&self) -> SegmentSize {
         self.size
@@ -152,7 +154,7 @@ impl ArchivedSegments {
         })
     }
 
-    /// All runs, by timeline and number: what to keep, and to give to [`Self::insert_run`] again.
+    /// All runs, ordered by timeline and number. Passing them to [`Self::insert_run`] rebuilds the set.
     pub fn runs(&self) -> impl Iterator<Item = Run> {
         self.timelines.iter().flat_map(|(timeline, runs)| {
             runs.iter().map(|(first, last)| Run {
@@ -163,7 +165,7 @@ impl ArchivedSegments {
         })
     }
 
-    /// What is missing between the first and the last archived segment of each timeline.
+    /// The missing runs between the first and the last archived segment of each timeline.
     pub fn gaps(&self) -> impl Iterator<Item = Run> {
         self.timelines.iter().flat_map(|(timeline, runs)| {
             runs.values().zip(runs.keys().skip(1)).map(|(end, start)| Run {
@@ -174,7 +176,7 @@ impl ArchivedSegments {
         })
     }
 
-    /// The archived segments of a need, up to the first that is missing, and all that are missing.
+    /// Finds all needed segments that are missing, and the last segment that replay can reach before the first of them.
     #[must_use]
     pub fn coverage(&self, needs: &[Need]) -> Coverage {
         let mut coverage = Coverage {
@@ -183,21 +185,21 @@ impl ArchivedSegments {
         };
         for need in needs {
             let newest = need.newest();
-            // To the end of WAL means as far as there is some; its first segment at least.
+            // An open range ends at the last archived segment, but needs at least its first segment.
             let last = need
                 .last
                 .unwrap_or_else(|| self.last_of(newest).unwrap_or(need.first).max(need.first));
             let mut number = need.first;
             while number <= last {
-                let held = need
+                let archived = need
                     .any_of
                     .iter()
                     .find_map(|timeline| self.run_of(*timeline, number));
-                let (timeline, until) = match held {
+                let (timeline, until) = match archived {
                     Some(run) => (run.timeline, run.last.min(last)),
                     None => (newest, self.next_archived(need, number).min(last + 1) - 1),
                 };
-                if held.is_none() {
+                if archived.is_none() {
                     coverage.missing.push(Run {
                         timeline,
                         first: number,
@@ -212,22 +214,26 @@ impl ArchivedSegments {
         coverage
     }
 
-    /// The first archived number from that one on, on any timeline of the need.
+    /// Returns the first archived segment number at or after `number` on any of the range's timelines.
     fn next_archived(&self, need: &Need, number: u64) -> u64 {
-        let of = |timeline| Some(*self.timelines.get(timeline)?.range(number..).next()?.0);
-        need.any_of.iter().filter_map(of).min().unwrap_or(u64::MAX)
+        let next_on_timeline = |timeline| Some(*self.timelines.get(timeline)?.range(number..).next()?.0);
+        need.any_of
+            .iter()
+            .filter_map(next_on_timeline)
+            .min()
+            .unwrap_or(u64::MAX)
     }
 }
 
-/// Segments that a recovery reads, one after the other.
+/// A range of consecutive segments that WAL replay reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Need {
-    /// The timelines under whose names each of them may be archived, newest first, as the server asks for them. More
-    /// than one only for the last segment, when the recovery ends before a switch that lies in it.
+    /// The timelines under which each segment may be archived, newest first, as the server requests them. Only the last
+    /// segment can have more than one, if replay ends before a timeline switch within it.
     pub any_of: Vec<TimelineId>,
-    /// Number of the first.
+    /// The number of the first segment.
     pub first: u64,
-    /// Number of the last; none where it goes on as far as there is WAL.
+    /// The number of the last segment, or `None` if the range extends to the end of the WAL.
     pub last: Option<u64>,
 }
 
@@ -237,22 +243,22 @@ impl Need {
     }
 }
 
-/// What of the needed WAL is there.
+/// How much of the needed WAL is archived.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Coverage {
-    /// What is missing, in the order of replay, under the newest timeline's name.
+    /// The missing runs in replay order, each attributed to the newest timeline that could supply it.
     pub missing: Vec<Run>,
-    /// The last segment before anything is missing; none if the first is.
+    /// The last segment before the first missing one; `None` if the first needed segment is missing.
     pub reaches: Option<Segment>,
 }
 
-/// The segments that a recovery along `history` needs, from a position (a backup's start) to another, or to the end.
+/// Returns the segments needed to replay `history` from `from` (a backup's start) to `to`, or to the end of the WAL.
 ///
-/// A segment in which timelines switch is read under the newest of their names: the promotion copied what came before
-/// into it.
+/// A segment that contains a timeline switch is read from the newest timeline, because promotion copied the earlier
+/// part into it.
 ///
 /// # Errors
-/// `NotInHistory`, or `Refused` when the end is before the start.
+/// `NotInHistory`, or `Refused` if the end is before the start.
 pub fn needed_segments(
     history: &TimelineHistory,
     size: SegmentSize,
@@ -260,7 +266,7 @@ pub fn needed_segments(
     from: Lsn,
     to: Option<Lsn>,
 ) -> Result<Vec<Need>, PgError> {
-    // Refuses an end before the start.
+    // Called only for validation: it rejects an end before the start.
     history.legs(timeline, from, to)?;
     let Some(end) = to else {
         return Ok(runs_of(&history.legs(timeline, from, None)?, size, None));
@@ -269,22 +275,27 @@ pub fn needed_segments(
         return Ok(Vec::new());
     };
     let last = size.number_at(last);
-    // Timelines that begin behind the end, but in the same segment, are asked for first.
+    // Include timelines that start after the end but in the same segment, because the server requests them first.
     let legs: Vec<Leg> = history
         .legs(timeline, from, None)?
         .into_iter()
         .filter(|leg| size.number_at(leg.from) <= last)
         .collect();
     let mut needs = runs_of(&legs, size, Some(last));
-    let serves = |leg: &&Leg| leg.to.is_none_or(|to| to >= end || size.number_at(to) > last);
-    let any_of: Vec<_> = legs.iter().rev().filter(serves).map(|leg| leg.timeline).collect();
+    let covers_end = |leg: &&Leg| leg.to.is_none_or(|to| to >= end || size.number_at(to) > last);
+    let any_of: Vec<_> = legs
+        .iter()
+        .rev()
+        .filter(covers_end)
+        .map(|leg| leg.timeline)
+        .collect();
     if any_of.len() > 1
-        && let Some(tail) = needs.pop()
+        && let Some(last_range) = needs.pop()
     {
-        if tail.first < last {
+        if last_range.first < last {
             needs.push(Need {
                 last: Some(last - 1),
-                ..tail
+                ..last_range
             });
         }
         needs.push(Need {
@@ -296,7 +307,7 @@ pub fn needed_segments(
     Ok(needs)
 }
 
-/// The segments of each leg but those that the next one's name covers as well.
+/// Returns the segment range of each leg. A segment that a leg shares with the next one is assigned to the next.
 fn runs_of(legs: &[Leg], size: SegmentSize, last: Option<u64>) -> Vec<Need> {
     let firsts = legs.iter().map(|leg| size.number_at(leg.from));
     let ends = firsts
@@ -315,14 +326,14 @@ fn runs_of(legs: &[Leg], size: SegmentSize, last: Option<u64>) -> Vec<Need> {
         .collect()
 }
 
-/// What is archived of a source, with the WAL of the backup itself.
+/// The archived WAL of a source, including the WAL in the backup itself.
 #[derive(Debug, Clone, Copy)]
 pub struct Archive<'a> {
-    /// Whole segments.
+    /// Complete segments.
     pub segments: &'a ArchivedSegments,
-    /// Segments of which the beginning is there, up to that position at least.
+    /// Partial segments, each with the position up to which it is known to be filled.
     pub partials: &'a BTreeMap<Segment, Lsn>,
-    /// Histories of timelines.
+    /// Timeline histories.
     pub histories: &'a BTreeMap<TimelineId, TimelineHistory>,
 }
 
@@ -363,7 +374,7 @@ mod tests {
         }
     }
 
-    /// Timeline 1 left in the middle of segment 10, timeline 2 at the beginning of segment 20, and 3.
+    /// Timeline 1 ends in the middle of segment 10, timeline 2 ends at the start of segment 20, and timeline 3 follows.
     fn history() -> TimelineHistory {
         TimelineHistory::root(timeline(1))
             .branch_off(timeline(2), Lsn(10 * MIB + 500), "")
@@ -394,7 +405,7 @@ mod tests {
             }
             let runs: Vec<Run> = archive.runs().collect();
             prop_assert_eq!(runs.len(), archive.count);
-            // Runs neither overlap nor touch, and gaps are what lies between them.
+            // Runs neither overlap nor touch, and the gaps are exactly the ranges between them.
             let between: Vec<Run> = runs
                 .windows(2)
                 .filter(|pair| pair[0].timeline == pair[1].timeline)
@@ -425,7 +436,7 @@ mod tests {
             let mut next = SIZE.number_at(Lsn(from));
             let mut reaches = None;
             for need in &needs {
-                // Needs follow each other without gap.
+                // The needed ranges are contiguous.
                 prop_assert_eq!(need.first, next);
                 let end = need.last.unwrap_or(40);
                 next = end + 1;
@@ -449,7 +460,7 @@ mod tests {
         assert_eq!(needs(3 * MIB, None), expected);
         assert_eq!(needs(3 * MIB, Some(20 * MIB)), expected[..2]);
         assert_eq!(needs(3 * MIB, Some(20 * MIB + 1))[2], need(&[3], 20, 20));
-        // The backup began in the very segment of the switch.
+        // The backup started in the segment that contains the switch.
         assert_eq!(needs(10 * MIB + 10, Some(12 * MIB)), [need(&[2], 10, 11)]);
     }
 
@@ -468,7 +479,7 @@ mod tests {
             [need(&[1], 3, 9), need(&[2], 10, 10)]
         );
         assert_eq!(needs(10 * MIB, Some(10 * MIB + 400)), [need(&[2, 1], 10, 10)]);
-        // A whole segment before the switch is never archived under the new name.
+        // A segment that ends before the switch is never archived under the new timeline.
         assert_eq!(needs(3 * MIB, Some(10 * MIB)), [need(&[1], 3, 9)]);
         let needs = needs(3 * MIB, Some(10 * MIB + 400));
         for name in [1, 2] {
@@ -497,7 +508,7 @@ mod tests {
             (hole.missing, hole.reaches.unwrap().number()),
             (vec![run(3, 23, 23)], 22)
         );
-        // Nothing of the newest timeline: at least its first segment is missing.
+        // With no segment of the newest timeline, at least its first segment is missing.
         let none = archive(&[(1, 0, 9), (2, 10, 17)]).coverage(&open);
         assert_eq!(none.missing, [run(2, 18, 19), run(3, 20, 20)]);
         assert_eq!(archive(&[]).coverage(&open).reaches, None);

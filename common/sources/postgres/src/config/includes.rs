@@ -1,6 +1,6 @@
-//! A configuration file with all that it includes, as one text.
+//! Flattens a PostgreSQL configuration file and everything that it includes into one text.
 //!
-//! Sources: the documentation, "Managing Configuration File Contents" and "The pg_hba.conf File".
+//! Sources: "Managing Configuration File Contents" and "The `pg_hba.conf` File" in the PostgreSQL documentation.
 
 use crate::settings_file::{split_name, value};
 use holdfast_core::limits::PG_SETTINGS_MAX;
@@ -11,59 +11,60 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Deepest nesting that servers accept.
+/// Maximum nesting depth of includes that the server accepts.
 const DEPTH_MAX: usize = 10;
-/// Most files and directories that are opened for one configuration.
+/// Maximum number of files and directories opened for one configuration.
 const OPENED_MAX: usize = 1000;
 
-/// Where configuration files come from.
+/// Read access to configuration files.
 pub trait ConfigFiles {
-    /// The content of a file.
+    /// Reads a file.
     ///
     /// # Errors
-    /// When it is absent, or may not be read.
+    /// If it is missing or not readable.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
-    /// The names in a directory.
+    /// Lists the names in a directory.
     ///
     /// # Errors
-    /// When it is absent, or may not be read.
+    /// If it is missing or not readable.
     fn list(&self, dir: &Path) -> io::Result<Vec<OsString>>;
 }
 
-/// How a file names the files that it includes.
+/// The syntax of a file's include directives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConfigSyntax {
-    /// As `postgresql.conf` does.
+    /// The syntax of `postgresql.conf`.
     Settings,
-    /// As `pg_hba.conf` and `pg_ident.conf` do.
+    /// The syntax of `pg_hba.conf` and `pg_ident.conf`.
     Access,
 }
 
-/// A file in which each include directive is replaced by what it includes.
+/// A configuration file in which each include directive is replaced by the included text.
 #[derive(Debug, Default)]
 pub struct FlatConfig {
-    /// The text. A directive that cannot be followed stays, so that a server reports it.
+    /// The flattened text. A directive that cannot be followed is retained, so that the server reports it.
     pub text: Vec<u8>,
-    /// The files that it was made of.
+    /// The files that were read.
     pub files: Vec<PathBuf>,
     /// Files that could not be read, each with the reason.
     pub unread: Vec<String>,
-    /// A directive has an absolute path: a copy of the file would read the origin's.
+    /// Whether a directive has an absolute path. A copy of the file would then still include the original server's
+    /// files.
     pub has_absolute_path: bool,
     opened: usize,
     bytes: usize,
 }
 
 impl FlatConfig {
-    /// Reads a file and all that it includes.
+    /// Reads a file and everything that it includes.
     #[must_use]
-    pub fn read(path: &Path, syntax: ConfigSyntax, from: &impl ConfigFiles) -> Self {
-        let mut this = Self::default();
-        if let Err(error) = this.file(path, syntax, from, 0) {
-            this.unread.push(format!("{}: {error}", path.display()));
+    pub fn read(path: &Path, syntax: ConfigSyntax, source: &impl ConfigFiles) -> Self {
+        let mut config = Self::default();
+        if let Err(error) = config.file(path, syntax, source, 0) {
+            config.unread.push(format!("{}: {error}", path.display()));
         }
-        this
+        config
     }
 
     fn count(&mut self, depth: usize) -> io::Result<()> {
@@ -78,11 +79,11 @@ impl FlatConfig {
         &mut self,
         path: &Path,
         syntax: ConfigSyntax,
-        from: &impl ConfigFiles,
+        source: &impl ConfigFiles,
         depth: usize,
     ) -> io::Result<()> {
         self.count(depth)?;
-        let text = from.read(path)?;
+        let text = source.read(path)?;
         self.bytes += text.len() + 1;
         if self.bytes > PG_SETTINGS_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -91,10 +92,10 @@ impl FlatConfig {
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             if let Some((kind, name)) = directive(line, syntax) {
                 self.has_absolute_path |= name.is_absolute();
-                let named = path.parent().unwrap_or(path).join(name);
+                let included = path.parent().unwrap_or(path).join(name);
                 let outcome = match kind {
-                    Include::Dir => self.dir(&named, syntax, from, depth + 1),
-                    Include::File | Include::IfExists => self.file(&named, syntax, from, depth + 1),
+                    Include::Dir => self.dir(&included, syntax, source, depth + 1),
+                    Include::File | Include::IfExists => self.file(&included, syntax, source, depth + 1),
                 };
                 match outcome {
                     Ok(()) => continue,
@@ -102,7 +103,7 @@ impl FlatConfig {
                         continue;
                     }
                     Err(error) if self.unread.len() < OPENED_MAX => {
-                        self.unread.push(format!("{}: {error}", named.display()))
+                        self.unread.push(format!("{}: {error}", included.display()))
                     }
                     Err(_) => {}
                 }
@@ -118,16 +119,16 @@ impl FlatConfig {
         &mut self,
         dir: &Path,
         syntax: ConfigSyntax,
-        from: &impl ConfigFiles,
+        source: &impl ConfigFiles,
         depth: usize,
     ) -> io::Result<()> {
         self.count(depth)?;
-        let mut names = from.list(dir)?;
+        let mut names = source.list(dir)?;
         names.retain(|name| name.as_bytes().ends_with(b".conf") && !name.as_bytes().starts_with(b"."));
         names.sort();
         let mut outcome = Ok(());
         for name in names {
-            match self.file(&dir.join(&name), syntax, from, depth) {
+            match self.file(&dir.join(&name), syntax, source, depth) {
                 Err(error) if error.kind() != io::ErrorKind::IsADirectory => {
                     outcome = Err(io::Error::other(format!("{}: {error}", name.display())));
                 }
@@ -160,7 +161,7 @@ fn directive(line: &[u8], syntax: ConfigSyntax) -> Option<(Include, PathBuf)> {
     Some((kind, OsStr::from_bytes(&name).into()))
 }
 
-/// The one field that follows. With more fields the line is a user map that is called "include".
+/// Returns the field after the keyword if it is the only one. A line with more fields is a user map named "include".
 fn only_field(rest: &[u8]) -> Option<&[u8]> {
     let rest = rest.trim_ascii();
     let (field, after) = match rest.strip_prefix(b"\"") {

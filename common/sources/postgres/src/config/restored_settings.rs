@@ -1,18 +1,18 @@
-//! What a restore writes into `postgresql.auto.conf`, the file that counts more than all others.
+//! The settings that a restore writes to `postgresql.auto.conf`, which overrides all other configuration files.
 
 use crate::{
     LimitTooLow, PgError, Recovery, RecoveryMode, SettingsFile, StandbyLimits, forget_recovery,
     recovery_settings_in,
 };
 
-/// What a copy must not do while its origin may still run: archive WAL into the origin's journal, and take the changes that
-/// publishers hold for the origin's subscriptions.
+/// Settings that isolate a copy from the original, which may still be running. The copy must neither archive WAL into
+/// the original's journal nor consume the changes that publishers hold for the original's subscriptions.
 const DETACHED: [(&str, &str); 2] = [("archive_mode", "off"), ("max_logical_replication_workers", "0")];
 /// Set to `on` in a restored primary. An agent does not stream such a server, because it may be only a trial.
 pub const RESTORED_SETTING: &str = "holdfast.restored";
 const SYNCHRONOUS: &str = "synchronous_standby_names";
-/// Recovery settings of all versions that do harm when another file has them. A service may start the server with files that the
-/// restore never saw, so each is always set.
+/// Recovery settings, from all versions, that are harmful if another file sets them. They are always set, because a
+/// service may start the server with files that the restore never saw.
 const ALWAYS_SET: [&str; 6] = [
     "archive_cleanup_command",
     "primary_conninfo",
@@ -30,16 +30,17 @@ const TARGETS: [&str; 5] = [
     "recovery_target_xid",
 ];
 
-/// What was changed beyond the recovery itself: the operator is told.
+/// Changes beyond the recovery settings, to be reported to the operator.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Adjustments {
-    /// Limits that the WAL needs higher than the files have them.
+    /// Limits that were raised because the WAL needs more than was configured.
     pub raised: Vec<LimitTooLow>,
     /// Commits no longer wait for a synchronous standby.
     pub is_asynchronous: bool,
 }
 
-/// Rewrites `auto`. `main` is `postgresql.conf` with its includes, `needed` the highest limits on the way to the target.
+/// Rewrites `auto` for the restored cluster. `main` is `postgresql.conf` with its includes. `needed` holds the highest
+/// limits in the WAL up to the target.
 ///
 /// # Errors
 /// Those of [`Recovery::write_to`].
@@ -58,7 +59,7 @@ pub fn adjust_settings(
         max_prepared_transactions: number("max_prepared_transactions", 0),
         max_locks_per_transaction: number("max_locks_per_transaction", 64),
     };
-    // A standby is there to take over: then it must archive, and wait for standbys of its own.
+    // A standby is meant to take over, and must then archive WAL and wait for its own standbys.
     let is_copy = recovery.is_none_or(|recovery| recovery.mode != RecoveryMode::Standby);
     let adjustments = Adjustments {
         raised: recovery
@@ -81,13 +82,13 @@ pub fn adjust_settings(
     for limit in &adjustments.raised {
         auto.set(limit.setting, &limit.needed.to_string())?;
     }
-    let mut elsewhere = recovery_settings_in(main);
+    let mut other_settings = recovery_settings_in(main);
     match recovery {
         Some(recovery) => {
-            elsewhere.extend(ALWAYS_SET.into_iter().chain(TARGETS).map(str::to_owned));
-            recovery.write_to(auto, &elsewhere)?;
+            other_settings.extend(ALWAYS_SET.into_iter().chain(TARGETS).map(str::to_owned));
+            recovery.write_to(auto, &other_settings)?;
         }
-        None => forget_recovery(auto, &elsewhere)?,
+        None => forget_recovery(auto, &other_settings)?,
     }
     auto.clear_other_spellings(main, &TARGETS)?;
     Ok(adjustments)
@@ -107,7 +108,7 @@ mod tests {
             max_prepared_transactions: 0,
             max_locks_per_transaction: 64,
         };
-        let waits = "synchronous_standby_names = 's1'";
+        let synchronous = "synchronous_standby_names = 's1'";
         #[rustfmt::skip]
         let cases = [
             (Primary, "", "", "archive_mode", Some("off")),
@@ -115,10 +116,10 @@ mod tests {
             (Primary, "", "", RESTORED_SETTING, Some("on")),
             (Standby, "", "holdfast.restored = on", RESTORED_SETTING, None),
             (Standby, "", "", "max_logical_replication_workers", None),
-            (Primary, waits, "", SYNCHRONOUS, Some("")),
-            (Primary, "", waits, SYNCHRONOUS, Some("")),
+            (Primary, synchronous, "", SYNCHRONOUS, Some("")),
+            (Primary, "", synchronous, SYNCHRONOUS, Some("")),
             (Primary, "", "", SYNCHRONOUS, None),
-            (Standby, "", waits, SYNCHRONOUS, Some("s1")),
+            (Standby, "", synchronous, SYNCHRONOUS, Some("s1")),
             (Standby, "", "", "max_connections", Some("300")),
             (Primary, "max_connections = 500", "", "max_connections", None),
             (Primary, "max_connections = 500", "max_connections = 50", "max_connections", Some("300")),

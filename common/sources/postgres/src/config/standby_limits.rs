@@ -1,17 +1,17 @@
-//! Settings of which a standby, and every server that recovers with connections allowed, needs at least as much as
-//! its primary had: otherwise it stops. Source: the documentation, "Hot Standby", "Administrator's Overview".
+//! Compares the settings that must be at least as high on a standby as on its primary. A server that recovers with
+//! connections allowed stops if one is too low. Source: the documentation, "Hot Standby", "Administrator's Overview".
 
 use crate::control_file::StandbyLimits;
 use std::fmt;
 
-/// A setting of a server that is lower than the WAL needs it.
+/// A setting that is too low to replay the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LimitTooLow {
-    /// Its name.
+    /// The name of the setting.
     pub setting: &'static str,
-    /// What the primary had.
+    /// The primary's value.
     pub needed: u32,
-    /// What the server has.
+    /// This server's value.
     pub found: u32,
 }
 
@@ -30,7 +30,7 @@ impl fmt::Display for LimitTooLow {
 }
 
 impl StandbyLimits {
-    /// The higher of each.
+    /// Returns the maximum of each limit.
     #[must_use]
     pub fn highest(self, other: Self) -> Self {
         Self {
@@ -46,7 +46,7 @@ impl StandbyLimits {
         }
     }
 
-    /// Each by its name.
+    /// Returns each limit with the name of its setting.
     #[must_use]
     pub const fn by_name(&self) -> [(&'static str, u32); 5] {
         let Self {
@@ -65,11 +65,12 @@ impl StandbyLimits {
         ]
     }
 
-    /// Which of them are too low to replay the WAL of a primary with those. None: it will do.
+    /// Returns the limits that are too low to replay the WAL of `primary`. An empty result means that all suffice.
     #[must_use]
     pub fn too_low_for(&self, primary: &Self) -> Vec<LimitTooLow> {
-        let both = self.by_name().into_iter().zip(primary.by_name());
-        both.filter(|((_, found), (_, needed))| found < needed)
+        let pairs = self.by_name().into_iter().zip(primary.by_name());
+        pairs
+            .filter(|((_, found), (_, needed))| found < needed)
             .map(|((setting, found), (_, needed))| LimitTooLow {
                 setting,
                 needed,

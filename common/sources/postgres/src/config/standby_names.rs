@@ -1,4 +1,4 @@
-//! The value of `synchronous_standby_names`: which replication connections a commit waits for.
+//! Parses `synchronous_standby_names`, which selects the replication connections that a commit waits for.
 
 /// A parsed `synchronous_standby_names`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl StandbyNames {
         Self { count, names }
     }
 
-    /// Whether it lists this lower-case name.
+    /// Whether the setting lists `name`, which must be in lower case.
     #[must_use]
     pub fn lists(&self, name: &str) -> bool {
         self.names.iter().any(|listed| listed == name)

@@ -1,9 +1,12 @@
-//! `backup_label`: where recovery of a backup begins. The server gives its text when the backup stops.
+//! Parses `backup_label`, which tells PostgreSQL where WAL replay of a backup starts. The server returns its text when
+//! the backup stops.
 //!
-//! It is kept and put back byte for byte; it is read to check the backup and to know which WAL it needs. Sources:
-//! the documentation, "Making a Base Backup Using the Low Level API", and labels of real servers. The label that a
-//! backup is given is the one text in it that others choose: with a line break in it, it could pose as another line.
-//! Such a line is refused, because it is unknown, stands twice or stands before one that comes first.
+//! The text is stored and restored byte for byte. It is parsed only to check the backup and to find the WAL that it
+//! needs. Sources: "Making a Base Backup Using the Low Level API" in the PostgreSQL documentation, and labels from real
+//! servers.
+//!
+//! The `LABEL` value is the only text in the file that a user chooses, and a line break in it could inject another
+//! line. An injected line is rejected because it is unknown, duplicated or out of order.
 
 use crate::{
     error::{PgError, bounded, malformed},
@@ -16,21 +19,22 @@ use std::str::FromStr;
 
 const WHAT: &str = "a backup label";
 
-/// How a backup was begun.
+/// How a backup was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackupMethod {
-    /// By a session that stays open until the end, or over the replication protocol.
+    /// By a session that stays open until the backup ends, or over the replication protocol.
     Streamed,
-    /// Exclusively, by a session that may end (up to 14): the label then lies in the live data directory.
+    /// As an exclusive backup (up to PostgreSQL 14), whose session may end. The label is then in the live data
+    /// directory.
     Exclusive,
 }
 
-/// What an incremental backup (from 17) is the difference to.
+/// The backup on which an incremental backup (PostgreSQL 17 and later) is based.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IncrementalFrom {
-    /// Where the earlier backup began.
+    /// The start position of the earlier backup.
     pub lsn: Lsn,
-    /// Its timeline.
+    /// The earlier backup's timeline.
     pub timeline: TimelineId,
 }
 
@@ -39,27 +43,27 @@ pub struct IncrementalFrom {
 pub struct BackupLabel {
     /// Where replay begins.
     pub start: Lsn,
-    /// The segment of that position, and its timeline: the first that the backup needs.
+    /// The segment that contains `start`, with its timeline. It is the first segment that the backup needs.
     pub segment: Segment,
-    /// Where the checkpoint's record is that the backup began with.
+    /// The position of the checkpoint record with which the backup started.
     pub checkpoint: Lsn,
-    /// How it was begun.
+    /// How the backup was started.
     pub method: BackupMethod,
     /// Whether it was taken from a standby.
     pub from_standby: bool,
-    /// When, in the server's log time zone: for people.
+    /// The start time in the server's log time zone, for display only.
     pub start_time: String,
-    /// The label that it was given, for people. What is not UTF-8 in it is replaced.
+    /// The user-supplied label, for display only. Invalid UTF-8 is replaced.
     pub label: String,
-    /// Set where it is no whole backup: it cannot be restored without the earlier one.
+    /// Set for an incremental backup, which cannot be restored without the earlier backup.
     pub incremental: Option<IncrementalFrom>,
 }
 
 impl BackupLabel {
-    /// Reads the text as the server gave it, for a cluster with WAL segments of that size.
+    /// Parses a label as the server returned it, for a cluster with the given WAL segment size.
     ///
     /// # Errors
-    /// `TooLarge`; `Malformed` for lines that no server writes, missing ones, and ones that contradict each other.
+    /// `TooLarge`; `Malformed` for unknown, missing or contradictory lines.
     pub fn parse(bytes: &[u8], size: SegmentSize) -> Result<Self, PgError> {
         bounded(WHAT, bytes.len(), PG_BACKUP_LABEL_MAX)?;
         let lines = Lines::read(bytes)?;
@@ -85,7 +89,7 @@ impl BackupLabel {
                 _ => return Err(malformed(WHAT, "its method is unknown")),
             },
             from_standby: match lines.required(Key::From)? {
-                // It was named so up to 13.
+                // PostgreSQL 13 and earlier write `master`.
                 "primary" | "master" => false,
                 "standby" => true,
                 _ => {
@@ -118,7 +122,7 @@ impl BackupLabel {
     }
 }
 
-/// The lines of a label, in their order.
+/// The keys of a label's lines, in the order in which the server writes them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Key {
     Start,
@@ -154,7 +158,7 @@ impl Key {
     }
 }
 
-/// What each line says. They stand in the order of their keys, each at most once.
+/// The value of each line, indexed by `Key`. Lines must be in key order, and each may occur only once.
 #[derive(Default)]
 struct Lines {
     values: [Option<String>; Key::ALL.len()],
@@ -177,8 +181,8 @@ impl Lines {
                 return Err(malformed(WHAT, "it has a duplicate or misplaced line"));
             }
             last = Some(key);
-            if let Some(place) = lines.values.get_mut(key as usize) {
-                *place = Some(String::from_utf8_lossy(value).into_owned());
+            if let Some(slot) = lines.values.get_mut(key as usize) {
+                *slot = Some(String::from_utf8_lossy(value).into_owned());
             }
         }
         Ok(lines)
@@ -194,7 +198,7 @@ impl Lines {
     }
 }
 
-/// `0/2000028 (file 000000010000000000000002)`.
+/// Parses a start location such as `0/2000028 (file 000000010000000000000002)`.
 fn start(value: &str, size: SegmentSize) -> Result<(Lsn, Segment), PgError> {
     let (position, file) = value
         .strip_suffix(')')
@@ -284,7 +288,7 @@ mod tests {
             assert!(parse(&TEXT.replace(line, "")).is_err(), "{line}");
             assert!(parse(&format!("{TEXT}{line}")).is_err(), "{line}");
         }
-        // A label with a line break cannot change where recovery begins.
+        // A line break in the label cannot change where replay starts.
         let forged = TEXT.replace("nightly: all of it", "x\nSTART TIMELINE: 1");
         assert!(parse(&forged).is_err());
         let forged = "x\nINCREMENTAL FROM LSN: 0/28\nINCREMENTAL FROM TLI: 1";

@@ -1,13 +1,13 @@
-//! What a backup of a running cluster does with each path of its data directory and of its tablespaces.
+//! Decides how a backup of a running cluster treats each path in its data directory and tablespaces.
 //!
-//! Some of it means nothing to another server (locks, sockets, sessions' temporary files), some would mislead one
-//! (labels of another backup, signals of another recovery), and some is rebuilt when a server starts. Sources: the
-//! documentation, "Backing Up the Data Directory", and what `pg_basebackup` leaves out (`tests/real_server` compares
-//! the two). Labels renamed to `.old` and signal files, which that keeps, are left out here.
+//! Some files are useless to another server (locks, sockets, temporary files of sessions), some would mislead it
+//! (labels of another backup, signal files of another recovery), and some are rebuilt at startup. Sources: "Backing Up
+//! the Data Directory" in the PostgreSQL documentation, and the exclusions of `pg_basebackup` (`tests/real_server`
+//! compares the two). Unlike `pg_basebackup`, Holdfast also omits signal files and labels renamed to `.old`.
 
 use crate::{PgVersion, data_dir::relation_file::RelationFile, parse::decimal_u32};
 
-/// Below the data directory: kept, but without what is in them.
+/// Subdirectories of the data directory that are backed up without their contents.
 const EMPTY_DIRECTORIES: [&[u8]; 8] = [
     b"pg_wal",
     b"pg_replslot",
@@ -19,10 +19,11 @@ const EMPTY_DIRECTORIES: [&[u8]; 8] = [
     b"pg_stat_tmp",
 ];
 
-/// What a file system keeps at its top, readable by root only: no part of a cluster that has a disk of its own.
+/// The directory at the top of a file system that only root can read. It is not part of a cluster that has its own
+/// disk.
 pub const LOST_AND_FOUND: &[u8] = b"lost+found";
 
-/// At the top of the data directory: not kept.
+/// Files at the top of the data directory that are not backed up.
 const OMITTED_AT_TOP: [&[u8]; 11] = [
     b"postgresql.auto.conf.tmp",
     b"current_logfiles.tmp",
@@ -37,8 +38,8 @@ const OMITTED_AT_TOP: [&[u8]; 11] = [
     b"standby.signal",
 ];
 
-/// At the top of the data directory: what a cluster consists of. Besides this there are configuration, certificates, logs
-/// and whatever else a server's owner keeps there.
+/// The entries at the top of the data directory that make up the cluster itself. Other entries are configuration,
+/// certificates, logs and any files that the server's owner keeps there.
 const PARTS_AT_TOP: [&[u8]; 11] = [
     b"base",
     b"global",
@@ -50,24 +51,24 @@ const PARTS_AT_TOP: [&[u8]; 11] = [
     b"pg_twophase",
     b"pg_xact",
     b"PG_VERSION",
-    // The server's own, unlike its other settings: it writes there, and so do restores.
+    // Unlike the other configuration files, this one belongs to the server. Both the server and restores write to it.
     b"postgresql.auto.conf",
 ];
 
-/// Anywhere: what begins like this is not kept. Sessions' temporary files, and caches that are written again when
-/// missing.
+/// Names with these prefixes are omitted in every directory. They are temporary files of sessions, and caches that the
+/// server rebuilds.
 const OMITTED_PREFIXES: [&[u8]; 2] = [b"pgsql_tmp", b"pg_internal.init"];
 
-/// Where a path begins.
+/// The directory to which a path is relative.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Place {
-    /// In the data directory.
+    /// The data directory.
     DataDirectory,
-    /// In the location of a tablespace: where a link in `pg_tblspc` leads to.
+    /// A tablespace's location, which is the target of a link in `pg_tblspc`.
     Tablespace,
 }
 
-/// What lies at a path, links not followed.
+/// The file type of a path, without following symbolic links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum EntryKind {
     /// A directory.
@@ -80,32 +81,32 @@ pub enum EntryKind {
     Special,
 }
 
-/// What to do with a path.
+/// How a backup treats a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Treatment {
-    /// Keep it, as what it is. What is in a directory is asked about on its own.
+    /// Back it up as it is. The entries of a directory are decided separately.
     Keep,
-    /// Keep a directory there, whatever it is now (`pg_wal` is a link on some hosts), with nothing in it.
+    /// Back it up as an empty directory, even if it is a link, as `pg_wal` is on some hosts.
     KeepEmpty,
-    /// Leave it out, and all below it.
+    /// Omit it and everything below it.
     Omit,
-    /// `global/pg_control`: keep it, but read it after everything else. On a standby it says how far recovery must
-    /// come before the files are consistent, so no page may be read later.
+    /// `global/pg_control`: back it up after everything else. On a standby, it specifies how far recovery must get
+    /// before the files are consistent, so no page may be read after it.
     KeepLast,
-    /// The link of a tablespace with that object identifier: keep it as a link, and what its target holds as
+    /// The link of the tablespace with this OID. Back up the link itself, and its target's contents as
     /// [`Place::Tablespace`].
     Tablespace(u32),
 }
 
-/// The rules for clusters of one version.
+/// The backup rules for clusters of one PostgreSQL version.
 #[derive(Debug, Clone)]
 pub struct Layout {
-    /// The one directory of a tablespace's location that belongs to this version.
+    /// The subdirectory of a tablespace's location that belongs to this version.
     tablespace_directory: String,
 }
 
 impl Layout {
-    /// The rules for that version.
+    /// Creates the rules for a version.
     #[must_use]
     pub fn new(version: PgVersion) -> Self {
         Self {
@@ -113,11 +114,11 @@ impl Layout {
         }
     }
 
-    /// What to do with a path: relative, names joined by `/`, without a slash at either end. The empty path is the
-    /// place itself.
+    /// Decides how to treat a path. The path is relative to `place`, separated by `/`, and has no leading or trailing
+    /// slash. The empty path is `place` itself.
     ///
-    /// Files of unlogged relations need more than their path: where [`Self::holds_relations`] is true of the
-    /// directory, [`crate::UnloggedRelations`] is asked too.
+    /// The path alone does not identify the files of unlogged relations. In a directory for which
+    /// [`Self::holds_relations`] is true, also consult [`crate::UnloggedRelations`].
     #[must_use]
     pub fn treatment(&self, place: Place, path: &[u8], kind: EntryKind) -> Treatment {
         let ancestors = path
@@ -133,7 +134,7 @@ impl Layout {
         self.of_entry(place, path, kind)
     }
 
-    /// The rules for an entry of a directory that is kept.
+    /// Decides how to treat an entry whose parent directory is backed up.
     fn of_entry(&self, place: Place, path: &[u8], kind: EntryKind) -> Treatment {
         let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
         let (directory, name) = match names.split_last() {
@@ -158,7 +159,8 @@ impl Layout {
                 Some(oid) if kind == EntryKind::Link && oid != 0 => Treatment::Tablespace(oid),
                 _ => Treatment::Keep,
             },
-            // `allow_in_place_tablespaces` makes directories where links would be, and recovery needs it on then.
+            // `allow_in_place_tablespaces` creates directories instead of links. The setting must then be on during
+            // recovery.
             (Place::DataDirectory, [b"pg_tblspc", _]) | (Place::Tablespace, []) => {
                 if name == self.tablespace_directory.as_bytes() {
                     Treatment::Keep
@@ -170,20 +172,20 @@ impl Layout {
         }
     }
 
-    /// Whether a directory holds the relations of one database, so that [`crate::UnloggedRelations`] must hear all
-    /// its names before anything in it is read.
+    /// Whether a directory holds the relations of one database. If so, [`crate::UnloggedRelations`] must be given all
+    /// of its names before any file in it is read.
     #[must_use]
     pub fn holds_relations(&self, place: Place, directory: &[u8]) -> bool {
         let names: Vec<&[u8]> = directory.split(|byte| *byte == b'/').collect();
         self.is_database(place, &names)
     }
 
-    /// Whether a symbolic link at that path stands for a part of the cluster that was moved elsewhere. A backup holds the
-    /// link and nothing of what is behind it; a server that starts on a copy, on the same host, would follow it and write
-    /// into the files of the first one.
+    /// Whether a symbolic link at this path points to a part of the cluster that was moved elsewhere. A backup would
+    /// hold only the link and not its target. A server started from a restored copy on the same host would follow the
+    /// link and write into the original cluster's files.
     ///
-    /// Links of tablespaces are none of these, nor is one in the place of `pg_wal`: see [`Self::treatment`]. Neither are
-    /// those to configuration, certificates and logs, behind which there is no data of the cluster.
+    /// This excludes tablespace links and a linked `pg_wal` (see [`Self::treatment`]). It also excludes links to
+    /// configuration, certificates and logs, which hold no cluster data.
     #[must_use]
     pub fn is_moved_part(&self, place: Place, path: &[u8]) -> bool {
         let top = path.split(|byte| *byte == b'/').next().unwrap_or_default();
@@ -206,8 +208,8 @@ impl Layout {
         decimal_u32(database).is_some_and(|oid| oid != 0)
     }
 
-    /// The relation whose pages a file holds; none for a file that does not consist of pages. Temporary relations
-    /// have pages, but their files are left out.
+    /// Returns the relation whose pages a file holds, or `None` if the file does not consist of pages. Temporary
+    /// relations also have pages, but their files are omitted.
     #[must_use]
     pub fn relation_file(&self, place: Place, path: &[u8]) -> Option<RelationFile> {
         let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
@@ -282,7 +284,7 @@ mod tests {
             "pg_xact/0000",
             "pg_multixact/members/0000",
             "log/postgresql.log",
-            // Only where they would be the server's own.
+            // These names are special only in the directories where the server creates them.
             "log/postmaster.pid",
             "extension/backup_label",
             "extension/pg_notify/file",
@@ -360,7 +362,7 @@ mod tests {
         assert_eq!(data("pg_tblspc/0", Link), Keep);
         assert_eq!(data("pg_tblspc/old", Link), Keep);
         assert_eq!(data("other/16390", Link), Keep);
-        // Tablespaces in place are directories.
+        // In-place tablespaces are directories.
         assert_eq!(data("pg_tblspc/16390", Directory), Keep);
         assert_eq!(data("pg_tblspc/16390/PG_15_202209061/5/16384", File), Keep);
         assert_eq!(data("pg_tblspc/16390/PG_15_202209061/5/t3_16384", File), Omit);
@@ -391,7 +393,7 @@ mod tests {
         }
         for path in [
             "",
-            // Treated by themselves, or not kept.
+            // These have their own treatment or are omitted.
             "pg_wal",
             "pg_stat_tmp",
             "pg_tblspc/16390",
@@ -399,7 +401,7 @@ mod tests {
             "base/pgsql_tmp",
             "base/5/t3_16384",
             "postmaster.pid",
-            // The owner's.
+            // These belong to the server's owner.
             "postgresql.conf",
             "pg_hba.conf",
             "pg_ident.conf",
@@ -513,7 +515,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whether a walker descends into what is left out or not, the outcome is the same.
+        /// The outcome is the same whether or not a directory walk descends into omitted directories.
         #[test]
         fn below_what_is_left_out_all_is(path in any_path(), below in any_path(), in_tablespace: bool) {
             let place = if in_tablespace { Place::Tablespace } else { Place::DataDirectory };

@@ -1,10 +1,9 @@
-//! Pages of relations: their checksums, and whether their headers make sense.
+//! Verifies the checksums and headers of relation pages.
 //!
-//! A page with a checksum sums up its own bytes and its number, so that a page in a wrong place is found too. The
-//! sum is a variant of FNV-1a that runs over 32 columns of 32-bit numbers at once, mixed at the end; it is meant for
-//! vector units, and compilers find them here without being told. Source: the server's documentation ("Data
-//! Checksums") and its description of the algorithm (`checksum_impl.h`); checked with pages of a real server
-//! (`tests/real_server`).
+//! A checksum covers the page's bytes and its block number, so a misplaced page is detected too. The algorithm is a
+//! variant of FNV-1a that runs over 32 lanes of 32-bit words in parallel and mixes them at the end. It is designed for
+//! SIMD, and compilers vectorise this code automatically. Source: the server's documentation ("Data Checksums") and its
+//! description of the algorithm (`checksum_impl.h`); tested against pages of a real server (`tests/real_server`).
 
 use crate::{
     ControlFile, Lsn,
@@ -12,19 +11,19 @@ use crate::{
     version::PAGE_LEN,
 };
 
-/// Bytes of its header.
+/// Size of the page header in bytes.
 const HEADER_LEN: u16 = 24;
-/// Size of the page plus version 4 of its layout, which servers write since 8.3.
+/// The page size combined with layout version 4, which is used since PostgreSQL 8.3.
 const LEN_AND_VERSION: u16 = 0x2004;
-/// All flags that servers know: free line pointers, full, all visible.
+/// All valid page flags: free line pointers, full, all visible.
 const FLAGS: u16 = 0x0007;
 
-/// Columns that are summed at once.
+/// Number of checksums computed in parallel.
 const LANES: usize = 32;
-/// Bytes of one row of all columns.
+/// Bytes consumed per round: one word for each lane.
 const ROW_LEN: usize = LANES * 4;
 const FNV_PRIME: u32 = 16_777_619;
-/// Where the columns begin: numbers without a pattern, so that equal columns do not cancel each other out.
+/// Initial lane values. They are random, so that equal lanes do not cancel each other out.
 const LANES_BEGIN: [u32; LANES] = [
     0x5b1f_36e9,
     0xb852_5960,
@@ -60,8 +59,8 @@ const LANES_BEGIN: [u32; LANES] = [
     0x959b_d756,
 ];
 
-/// The checksum that a page should carry as that block of its fork. Never zero. What stands in the place of the
-/// checksum does not count.
+/// Computes the checksum of `page` as block number `block` of its fork. The result is never zero. The page's checksum
+/// field is ignored.
 #[must_use]
 pub fn page_checksum(page: &[u8; PAGE_LEN], block: u32) -> u16 {
     let (rows, _) = page.as_chunks::<ROW_LEN>();
@@ -69,19 +68,19 @@ pub fn page_checksum(page: &[u8; PAGE_LEN], block: u32) -> u16 {
     let mut rows = rows.iter();
     if let Some(first) = rows.next() {
         let mut first = *first;
-        // The checksum's own place.
+        // Zero the checksum field.
         first[8..10].fill(0);
         add_row(&mut sums, &first);
     }
     for row in rows {
         add_row(&mut sums, row);
     }
-    // Two more, so that the last rows reach all bits as well.
+    // Two rounds of zeros, so that the last rows also affect all bits.
     add_row(&mut sums, &[0; ROW_LEN]);
     add_row(&mut sums, &[0; ROW_LEN]);
-    let all = sums.iter().fold(0, |all, sum| all ^ sum) ^ block;
-    // From 1 to 65535: zero would look like a page without one.
-    (all % 65_535 + 1) as u16
+    let combined = sums.iter().fold(0, |combined, sum| combined ^ sum) ^ block;
+    // Map to 1..=65535, because zero would look like a page without a checksum.
+    (combined % 65_535 + 1) as u16
 }
 
 #[inline(always)]
@@ -93,36 +92,35 @@ fn add_row(sums: &mut [u32; LANES], row: &[u8; ROW_LEN]) {
     }
 }
 
-/// What is wrong with a page.
+/// The reason why a page is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum PageFault {
-    /// It does not match its checksum, or is not the page that it should be.
+    /// The checksum does not match: the page is corrupt or misplaced.
     #[error("its checksum is {stored:#06x} and should be {computed:#06x}")]
     Checksum {
-        /// What stands in it.
+        /// The checksum stored in the page.
         stored: u16,
-        /// What should.
+        /// The expected checksum.
         computed: u16,
     },
-    /// Its header is none that servers write.
+    /// The header is invalid.
     #[error("its header is damaged: {0}")]
     Header(&'static str),
 }
 
-/// A page that is not what a server wrote, as far as was read: the server may have been writing it just then. Only a
-/// page that is found so again, with the same bytes, is damaged.
+/// A page that failed verification. The server may have been writing it during the read, so it counts as corrupt only
+/// if a second read returns the same bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BadPage {
-    /// Its number within its fork.
+    /// The block number within the fork.
     pub block: u32,
-    /// What it says of its last change. One at or behind the start of the backup means that WAL will write the page
-    /// anew.
+    /// The page LSN. If it is at or after the start of the backup, WAL replay will overwrite the page.
     pub lsn: Lsn,
-    /// What is wrong.
+    /// Why the page is invalid.
     pub fault: PageFault,
 }
 
-/// The position behind the last change of a page, as it says itself; zero where none was logged.
+/// Returns the LSN in the page header: the end of the page's last WAL record, or zero if no change was logged.
 #[must_use]
 pub fn page_lsn(page: &[u8; PAGE_LEN]) -> Lsn {
     let [a, b, c, d, e, f, g, h, ..] = *page;
@@ -130,17 +128,17 @@ pub fn page_lsn(page: &[u8; PAGE_LEN]) -> Lsn {
     Lsn((u64::from(high) << 32) | u64::from(low))
 }
 
-/// How the pages of one cluster are checked.
+/// Verifies the pages of one cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct PageCheck {
     checksums: bool,
 }
 
 impl PageCheck {
-    /// For pages of that cluster.
+    /// Creates a checker for the cluster that `control` describes.
     ///
     /// # Errors
-    /// `Refused` when its pages are not of 8 KiB.
+    /// `Refused` if the page size is not 8 KiB.
     pub fn new(control: &ControlFile) -> Result<Self, PgError> {
         if control.block_len as usize == PAGE_LEN {
             Ok(Self {
@@ -154,16 +152,16 @@ impl PageCheck {
         }
     }
 
-    /// Whether the cluster has checksums. Without them only headers are looked at, which finds little.
+    /// Whether the cluster has data checksums. Without them only headers are checked, which detects little.
     #[must_use]
     pub const fn has_checksums(self) -> bool {
         self.checksums
     }
 
-    /// Finds the bad ones in whole pages that follow each other, of which the first has that number within its fork.
+    /// Returns the invalid pages in `bytes`, a run of complete pages that starts at block `first_block` of its fork.
     ///
     /// # Errors
-    /// `Malformed` when the bytes are not whole pages, or when their numbers would be beyond those of servers.
+    /// `Malformed` if the last page is incomplete, or if the block numbers would overflow.
     pub fn bad_pages(self, bytes: &[u8], first_block: u32) -> Result<impl Iterator<Item = BadPage>, PgError> {
         let (pages, rest) = bytes.as_chunks::<PAGE_LEN>();
         if !rest.is_empty() {
@@ -185,12 +183,12 @@ impl PageCheck {
         }))
     }
 
-    /// What is wrong with one page, if anything.
+    /// Checks one page. Returns `None` if it is valid.
     #[must_use]
     pub fn fault(self, page: &[u8; PAGE_LEN], block: u32) -> Option<PageFault> {
         let header = Header::read(page);
-        // A page that was added to a file and not used yet: the server makes it anew, and takes none for it that holds
-        // anything at all.
+        // A newly allocated page that has not been used yet. The server reinitialises such a page, and accepts it only
+        // if it is all zeros.
         if header.upper == 0 {
             let is_empty = *page == [0; PAGE_LEN];
             return (!is_empty).then_some(PageFault::Header(
@@ -210,7 +208,7 @@ impl PageCheck {
     }
 }
 
-/// The numbers of a page's header that show whether it is one.
+/// The header fields that are validated.
 struct Header {
     checksum: u16,
     flags: u16,
@@ -235,7 +233,7 @@ impl Header {
     }
 
     fn fault(&self) -> Option<PageFault> {
-        let why = if self.len_and_version != LEN_AND_VERSION {
+        let reason = if self.len_and_version != LEN_AND_VERSION {
             "its size and version do not match the page layout"
         } else if self.flags & !FLAGS != 0 {
             "it has unknown flags"
@@ -246,7 +244,7 @@ impl Header {
         } else {
             return None;
         };
-        Some(PageFault::Header(why))
+        Some(PageFault::Header(reason))
     }
 }
 
@@ -258,7 +256,7 @@ mod tests {
     const CHECKED: PageCheck = PageCheck { checksums: true };
     const UNCHECKED: PageCheck = PageCheck { checksums: false };
 
-    /// The algorithm once more, word by word and column by column, as slow as it is plain.
+    /// A slow, straightforward reference implementation, one word and lane at a time.
     fn plain_checksum(page: &[u8], block: u32) -> u16 {
         let mut all = 0;
         for (lane, begin) in LANES_BEGIN.into_iter().enumerate() {
@@ -278,7 +276,7 @@ mod tests {
         u16::try_from((all ^ u64::from(block)) % 65_535 + 1).unwrap()
     }
 
-    /// A page with that in it and a header and checksum that are right for that block.
+    /// Builds a page filled with `fill`, with a valid header and checksum for `block`.
     fn page(block: u32, fill: u8) -> [u8; PAGE_LEN] {
         let mut page = [fill; PAGE_LEN];
         page[..8].copy_from_slice(&[2, 0, 0, 0, 0x48, 0xd8, 0x74, 0xb3]);
@@ -315,7 +313,7 @@ mod tests {
                 .all(|page| matches!(page.fault, PageFault::Checksum { .. }))
         );
         assert_eq!(found[0].lsn, Lsn(0x2_b374_d848));
-        // At another place all of them are wrong.
+        // With the wrong block numbers, every page fails.
         assert_eq!(bad(&bytes, 6).len(), 5);
     }
 

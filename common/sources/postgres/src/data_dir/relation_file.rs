@@ -1,43 +1,43 @@
-//! Names of the files that hold tables, indexes and what else has pages.
+//! Parses the names of relation files: tables, indexes and other paged files.
 //!
-//! A relation's file is named after its number (*filenode*). Beside the main fork are the map of free space
-//! (`_fsm`), the visibility map (`_vm`) and, of unlogged relations, what they are reset to after a crash (`_init`).
-//! Past 1 GiB a fork goes on in `.1`, `.2` and so on. Temporary relations begin with `t`, the number of their
-//! session, and `_`. Source: the documentation, "Database File Layout".
+//! A relation's file is named after its *filenode* number. Besides the main fork there are the free space map (`_fsm`),
+//! the visibility map (`_vm`) and the initialisation fork (`_init`), to which an unlogged relation is reset after a
+//! crash. Beyond 1 GiB a fork continues in `.1`, `.2` and so on. Names of temporary relations start with `t`, the
+//! session number and `_`. Source: the documentation, "Database File Layout".
 
 use crate::parse::decimal_u32;
 
-/// The number of a block that servers use for none: no relation has that many.
+/// PostgreSQL's invalid block number. No relation has this many blocks.
 const BLOCK_NONE: u32 = u32::MAX;
 
 /// Which part of a relation a file holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fork {
-    /// Its content.
+    /// The relation's data.
     Main,
-    /// Where there is room in it: `_fsm`.
+    /// The free space map: `_fsm`.
     FreeSpace,
-    /// Which pages everybody may see: `_vm`.
+    /// The visibility map: `_vm`.
     Visibility,
-    /// What an unlogged relation is reset to after a crash: `_init`.
+    /// The state to which an unlogged relation is reset after a crash: `_init`.
     Init,
 }
 
-/// The name of a file of a relation.
+/// The parsed name of a relation file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RelationFile {
-    /// The session that a temporary relation belongs to; none for what outlives its session.
+    /// The session that owns a temporary relation, or `None` for other relations.
     pub session: Option<u32>,
     /// The filenode. Never zero.
     pub relation: u32,
-    /// Which part of it.
+    /// The fork.
     pub fork: Fork,
-    /// Which file of that fork, from 0.
+    /// The index of the file within the fork, from 0.
     pub segment: u32,
 }
 
 impl RelationFile {
-    /// Reads a name without any directory; none for a name that no server gives to a file of a relation.
+    /// Parses a file name without its directory. Returns `None` if it is not the name of a relation file.
     #[must_use]
     pub fn parse(name: &[u8]) -> Option<Self> {
         let (session, rest) = match name.strip_prefix(b"t") {
@@ -67,14 +67,14 @@ impl RelationFile {
         })
     }
 
-    /// Whether it belongs to a temporary relation, which ends with its session.
+    /// Whether the file belongs to a temporary relation, which is dropped when its session ends.
     #[must_use]
     pub const fn is_temporary(self) -> bool {
         self.session.is_some()
     }
 
-    /// The number of the first page of this file within its fork, which goes into the checksum of each page.
-    /// `blocks_per_file` is what `pg_control` says. None where the server's numbers of pages end.
+    /// Returns the block number of the file's first page within its fork, which page checksums depend on.
+    /// `blocks_per_file` comes from `pg_control`. Returns `None` if the block number is out of range.
     #[must_use]
     pub const fn first_block(self, blocks_per_file: u32) -> Option<u32> {
         match self.segment.checked_mul(blocks_per_file) {
@@ -84,9 +84,9 @@ impl RelationFile {
     }
 }
 
-/// What is before and behind the first such byte.
-fn split(bytes: &[u8], at: u8) -> Option<(&[u8], &[u8])> {
-    let index = bytes.iter().position(|byte| *byte == at)?;
+/// Splits `bytes` at the first `separator`.
+fn split(bytes: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+    let index = bytes.iter().position(|byte| *byte == separator)?;
     Some((bytes.get(..index)?, bytes.get(index + 1..)?))
 }
 

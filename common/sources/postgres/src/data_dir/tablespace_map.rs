@@ -1,9 +1,9 @@
-//! `tablespace_map`: where the links in `pg_tblspc` led when a backup was taken. The server makes them anew from it.
+//! Parses and writes `tablespace_map`, which records the targets of the links in `pg_tblspc` at backup time. The server
+//! recreates the links from it.
 //!
-//! A line holds the tablespace's object identifier, a space, and its path, in which a backslash precedes each line
-//! break, carriage return and backslash. (PostgreSQL 13 leaves backslashes as they are: paths with one are refused
-//! here, or read without it where they look escaped.) Sources: the documentation of `pg_backup_stop`, and maps of
-//! real servers.
+//! Each line has the tablespace's OID, a space and its path. Newlines, carriage returns and backslashes in the path are
+//! escaped with a backslash. (PostgreSQL 13 does not escape backslashes. Such a path is rejected here, or loses the
+//! backslash if it looks like an escape.) Sources: the documentation of `pg_backup_stop`, and maps of real servers.
 
 use crate::{
     error::{PgError, bounded, malformed},
@@ -16,9 +16,9 @@ const WHAT: &str = "a tablespace map";
 /// One tablespace and its location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MappedTablespace {
-    /// Its object identifier, which is the name of its link.
+    /// The OID, which is also the name of the link.
     pub oid: u32,
-    /// Where the link leads: an absolute path, as bytes.
+    /// The link target: an absolute path, as bytes.
     pub path: Vec<u8>,
 }
 
@@ -29,20 +29,21 @@ pub struct TablespaceMap {
 }
 
 impl TablespaceMap {
-    /// A map of those tablespaces, in that order: what a restore to other locations puts in place of the original.
+    /// Builds a map with the tablespaces in the given order. A restore that relocates tablespaces writes it in place of
+    /// the original.
     ///
     /// # Errors
-    /// `Malformed` for an identifier that is zero or stands twice and for a path that is not absolute; `TooLarge`.
+    /// `Malformed` for a zero or duplicate OID or a path that is not absolute; `TooLarge`.
     pub fn new(tablespaces: Vec<MappedTablespace>) -> Result<Self, PgError> {
         let map = Self::checked(tablespaces)?;
         bounded(WHAT, map.render().len(), PG_TABLESPACE_MAP_MAX)?;
         Ok(map)
     }
 
-    /// Reads a map as the server gave it. Without tablespaces it is empty.
+    /// Parses a map returned by the server. The input is empty if there are no tablespaces.
     ///
     /// # Errors
-    /// `TooLarge`, or `Malformed` for what no server writes.
+    /// `TooLarge`, or `Malformed` for invalid input.
     pub fn parse(bytes: &[u8]) -> Result<Self, PgError> {
         bounded(WHAT, bytes.len(), PG_TABLESPACE_MAP_MAX)?;
         let mut tablespaces = Vec::new();
@@ -174,8 +175,8 @@ mod tests {
     #[test]
     fn a_map_beyond_its_bound_is_refused() {
         let long = vec![b'/'; PG_TABLESPACE_MAP_MAX];
-        let made = TablespaceMap::new(vec![mapped(1, &long)]);
-        assert!(matches!(made, Err(PgError::TooLarge { .. })));
+        let result = TablespaceMap::new(vec![mapped(1, &long)]);
+        assert!(matches!(result, Err(PgError::TooLarge { .. })));
         let text = vec![b'\n'; PG_TABLESPACE_MAP_MAX + 1];
         assert!(matches!(
             TablespaceMap::parse(&text),

@@ -1,7 +1,7 @@
-//! Unlogged relations: which ones there are shows only in the names of a directory's files.
+//! Identifies unlogged relations from the file names in a database directory.
 //!
-//! A server that starts after a crash, or from a backup, makes them anew from their `_init` fork, so that only that
-//! is kept. Source: the documentation, "The Initialization Fork".
+//! After a crash or a restore, the server recreates them from their `_init` fork, so only that fork is backed up.
+//! Source: the documentation, "The Initialization Fork".
 
 use crate::{
     data_dir::relation_file::{Fork, RelationFile},
@@ -10,20 +10,20 @@ use crate::{
 use holdfast_core::limits::PG_UNLOGGED_RELATIONS_MAX;
 use std::collections::HashSet;
 
-/// The unlogged relations of one directory of a database (see [`crate::Layout::holds_relations`]).
+/// The unlogged relations in one database directory (see [`crate::Layout::holds_relations`]).
 ///
-/// All names of the directory are given to [`Self::see`] first, then [`Self::omits`] answers. A relation whose
-/// `_init` fork comes later is kept whole, which costs space and nothing else.
+/// Pass every file name in the directory to [`Self::see`] before calling [`Self::omits`]. A relation whose `_init` fork
+/// appears later is backed up in full, which only costs space.
 #[derive(Debug, Clone, Default)]
 pub struct UnloggedRelations {
     relations: HashSet<u32>,
 }
 
 impl UnloggedRelations {
-    /// Takes note of one name of the directory, without the directory.
+    /// Records one file name, given without its directory.
     ///
     /// # Errors
-    /// `TooLarge` when there are more unlogged relations than are held at once.
+    /// `TooLarge` if the number of unlogged relations exceeds the limit.
     pub fn see(&mut self, name: &[u8]) -> Result<(), PgError> {
         if let Some(RelationFile {
             session: None,
@@ -43,7 +43,7 @@ impl UnloggedRelations {
         Ok(())
     }
 
-    /// Whether the file of that name, without the directory, is left out.
+    /// Whether the file `name`, given without its directory, is excluded from the backup.
     #[must_use]
     pub fn omits(&self, name: &[u8]) -> bool {
         RelationFile::parse(name).is_some_and(|file| {

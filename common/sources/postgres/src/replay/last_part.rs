@@ -1,9 +1,11 @@
-//! The segment in which a way ends, where only its beginning is there, or belongs to the way.
+//! Finds the last segment of a WAL replay when only its first part is archived or belongs to the target timeline's
+//! history.
 //!
-//! A promotion mostly begins its timeline in the middle of a segment. It archives the history at once, then the old timeline's
-//! segment as `.partial`, and its own of that number when that is full. Where this never comes, the old one still leads as far as
-//! the switch; what stands behind that in it was given up. Source: the documentation, "Continuous Archiving", and what servers
-//! make of such archives.
+//! A promotion usually starts its timeline in the middle of a segment. The server archives the history file
+//! immediately, then the old timeline's segment as `.partial`, and the new timeline's segment with the same number once
+//! it is full. If that last one never arrives, the old segment can still be replayed up to the switch point. Its
+//! contents after that point were abandoned. Sources: "Continuous Archiving" in the PostgreSQL documentation, and the
+//! behaviour of servers with such archives.
 
 use crate::{
     archive::gaps::{Archive, Coverage, Need, Run},
@@ -13,28 +15,28 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// A segment that the way does not go through to its end.
+/// A final segment of which only the first part is replayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastPart {
-    /// The segment, by the name under which the server looks for it.
+    /// The segment, named as the server requests it.
     pub segment: Segment,
-    /// Where another timeline began: what stands there and behind is not replayed. None where all of it may be.
+    /// The switch point at which replay of the segment must stop, or `None` if all of its contents may be replayed.
     pub until: Option<Lsn>,
 }
 
-/// How far a `.partial` surely goes: to where its timeline was left in that segment, and for the first time if more than once.
-/// The beginning of the segment where no history says so.
+/// Returns the position up to which a `.partial` segment is certain to be valid: the earliest switch away from its
+/// timeline within it. If no history records such a switch, returns the start of the segment.
 #[must_use]
 pub fn partial_end(segment: Segment, histories: &BTreeMap<TimelineId, TimelineHistory>) -> Lsn {
-    let all = histories.values().flat_map(TimelineHistory::switches);
-    // At its very beginning nothing of it was written.
-    let is_here = |at| segment.holds(at) && at > segment.start();
-    let here = all.filter(|switch| switch.left == segment.timeline() && is_here(switch.at));
-    here.map(|switch| switch.at).min().unwrap_or(segment.start())
+    let switches = histories.values().flat_map(TimelineHistory::switches);
+    // Ignore a switch at the very start of the segment, when nothing had been written to it.
+    let is_inside = |at| segment.holds(at) && at > segment.start();
+    let inside = switches.filter(|switch| switch.left == segment.timeline() && is_inside(switch.at));
+    inside.map(|switch| switch.at).min().unwrap_or(segment.start())
 }
 
-/// Finds what the way ends with, and takes it into what is covered. `legs` are those to the end of WAL, whatever the target is;
-/// `to` is behind the last byte that is needed, where that is known.
+/// Finds a partly usable segment with which replay can end, and adds it to `coverage`. `legs` extend to the end of the
+/// WAL, regardless of the target. `to` is the exclusive end of the needed WAL, if known.
 pub(crate) fn end_in_part(
     archive: Archive<'_>,
     needs: &[Need],
@@ -42,9 +44,9 @@ pub(crate) fn end_in_part(
     to: Option<Lsn>,
     coverage: &mut Coverage,
 ) -> Option<LastPart> {
-    let (tail, newest) = (needs.last()?, legs.last()?);
+    let (last_range, newest) = (needs.last()?, legs.last()?);
     let size = archive.segments.size();
-    let last = tail.last.unwrap_or(tail.first);
+    let last = last_range.last.unwrap_or(last_range.first);
     let number = match coverage.missing[..] {
         [] if to.is_none() => coverage.reaches?.number() + 1,
         [Run { first, .. }]
@@ -54,28 +56,33 @@ pub(crate) fn end_in_part(
         }
         _ => return None,
     };
-    let of = |leg: &Leg| Segment::new(leg.timeline, number, size);
-    let is_there = |leg: &Leg, to: Lsn| {
-        let part = |segment| archive.partials.get(&segment).is_some_and(|end| *end >= to);
-        of(leg).filter(|segment| archive.segments.contains(leg.timeline, number) || part(*segment))
+    let segment_on = |leg: &Leg| Segment::new(leg.timeline, number, size);
+    let usable_segment = |leg: &Leg, to: Lsn| {
+        let has_partial = |segment| archive.partials.get(&segment).is_some_and(|end| *end >= to);
+        segment_on(leg)
+            .filter(|segment| archive.segments.contains(leg.timeline, number) || has_partial(*segment))
     };
-    let before = legs.len().checked_sub(2).and_then(|at| legs.get(at));
+    let previous_leg = legs.len().checked_sub(2).and_then(|at| legs.get(at));
     let found = if let Some(to) = to {
-        let mut legs = legs.iter().filter(|leg| tail.any_of.contains(&leg.timeline));
+        let mut legs = legs
+            .iter()
+            .filter(|leg| last_range.any_of.contains(&leg.timeline));
         legs.find_map(|leg| {
-            let segment = is_there(leg, to)?;
+            let segment = usable_segment(leg, to)?;
             Some((segment, leg.to.filter(|at| segment.holds(*at))))
         })
-    } else if let Some(segment) = of(newest).filter(|segment| archive.partials.contains_key(segment)) {
+    } else if let Some(segment) = segment_on(newest).filter(|segment| archive.partials.contains_key(segment))
+    {
         Some((segment, None))
     } else if coverage.missing.is_empty() {
         None
-    } else if size.offset_at(newest.from) == 0 && before.is_some() {
-        // The old timeline ended with its last segment, and nothing is there of the new one.
+    } else if size.offset_at(newest.from) == 0 && previous_leg.is_some() {
+        // The switch is on a segment boundary, so the old timeline is complete. The new one has no archived segment
+        // yet.
         coverage.missing.clear();
         None
     } else {
-        before.and_then(|leg| Some((is_there(leg, newest.from)?, Some(newest.from))))
+        previous_leg.and_then(|leg| Some((usable_segment(leg, newest.from)?, Some(newest.from))))
     };
     let (segment, until) = found?;
     coverage.missing.clear();
@@ -102,14 +109,15 @@ mod tests {
         Segment::new(timeline(number), at, SIZE).unwrap()
     }
 
-    /// Timeline 1 left in the middle of segment 9.
+    /// Timeline 2 branches off timeline 1 in the middle of segment 9.
     fn histories() -> BTreeMap<TimelineId, TimelineHistory> {
         let root = TimelineHistory::root(timeline(1));
         let two = root.branch_off(timeline(2), Lsn(9 * MIB + 500), "").unwrap();
         [(timeline(2), two)].into()
     }
 
-    /// Along timeline 2, or 1, from segment 5 on: the way's end, its last segment, and how much is missing.
+    /// Plans replay from segment 5 towards timeline `along`. Returns the last part, the last reachable segment and the
+    /// number of missing runs.
     fn ends(
         runs: &[(u32, u64, u64)],
         partials: &[(u32, u64)],
@@ -154,18 +162,18 @@ mod tests {
 
     #[test]
     fn the_old_timelines_last_segment_leads_to_the_switch() {
-        let (old, whole) = (segment(1, 9), [(1, 5, 8)]);
+        let (old, complete) = (segment(1, 9), [(1, 5, 8)]);
         assert_eq!(
-            ends(&whole, &[(1, 9)], 2, None),
+            ends(&complete, &[(1, 9)], 2, None),
             (part(old, SWITCH), Some(old), 0)
         );
-        // Whole it does as well, whatever follows it on its own timeline.
+        // A complete segment works too, regardless of what follows it on the old timeline.
         assert_eq!(
             ends(&[(1, 5, 12)], &[], 2, None),
             (part(old, SWITCH), Some(old), 0)
         );
-        assert_eq!(ends(&whole, &[], 2, None).2, 1);
-        // What comes before must be there.
+        assert_eq!(ends(&complete, &[], 2, None).2, 1);
+        // The preceding segments must be archived.
         assert_eq!(ends(&[(1, 5, 7)], &[(1, 9)], 2, None).2, 2);
     }
 
@@ -192,7 +200,7 @@ mod tests {
         );
         assert_eq!(ends(&[(1, 5, 8)], &[(1, 9)], 1, Some(SWITCH)).2, 0);
         assert_eq!(ends(&[(1, 5, 8)], &[(1, 9)], 1, Some(SWITCH + 1)).2, 1);
-        // Whole segments always count more, and one that lies elsewhere does not.
+        // Complete segments take precedence, and a partial segment cannot fill a gap between them.
         assert_eq!(
             ends(&[(1, 5, 12)], &[(1, 9)], 1, None),
             (None, Some(segment(1, 12)), 0)

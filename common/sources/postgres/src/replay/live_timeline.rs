@@ -1,56 +1,58 @@
-//! Which timeline was alive at the target of a recovery.
+//! Chooses the timeline that was live at a recovery target.
 //!
-//! Servers take the highest number for "latest". That is wrong when a standby was promoted for a test while production went on,
-//! and when the target is a time before that timeline began. Here a timeline succeeds the older ones only if they committed nothing
-//! after it began. Otherwise they ran side by side, and the operator must choose, unless one has clearly ended.
+//! PostgreSQL treats the highest timeline number as "latest". That is wrong if a standby was promoted for a test while
+//! production kept running, or if the target time precedes that timeline. Here a timeline supersedes the older ones
+//! only if they committed nothing after it began. Otherwise they ran concurrently and the operator must choose, unless
+//! one has clearly ended.
 
 use crate::{Commit, RecoveryTarget, TimelineHistory, TimelineId};
 use holdfast_core::UnixMillis;
 
-/// A timeline has ended when another one still commits so long after its last archived file. Longer than a quiet weekend.
+/// A timeline counts as ended if another one still commits this long after its last archived file. The period exceeds
+/// an idle weekend.
 const ENDED_AFTER_MS: UnixMillis = 3 * 24 * 60 * 60 * 1000;
 
-/// A timeline of which something is known.
+/// A candidate timeline.
 #[derive(Debug, Clone)]
 pub struct KnownTimeline {
-    /// How it came to be.
+    /// The timeline's ancestry.
     pub history: TimelineHistory,
     /// When its last file was archived.
     pub last_archived_at: UnixMillis,
-    /// When a backup of it began, if the recovery would start from one.
+    /// When a backup on this timeline began, if recovery would start from one.
     pub backup_at: Option<UnixMillis>,
 }
 
-/// What only the WAL itself tells. It is asked only where the answer matters.
+/// Facts that require reading WAL. They are queried only when they affect the choice.
 pub trait TimelineActivity {
-    /// When the timeline began, at the latest.
+    /// Returns an upper bound for the time at which the timeline began.
     fn began_at(&mut self, timeline: TimelineId) -> UnixMillis;
-    /// The last transaction that was committed on it.
+    /// Returns the last transaction committed on the timeline.
     fn last_commit(&mut self, timeline: TimelineId) -> Option<Commit>;
 }
 
 /// The timeline to follow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LiveTimeline {
-    /// Its history.
+    /// The history of the chosen timeline.
     pub history: TimelineHistory,
-    /// Timelines that ran beside it, and have ended.
+    /// Timelines that ran concurrently with the chosen one and have ended.
     pub passed_over: Vec<TimelineId>,
 }
 
-/// Two timelines that were both alive.
+/// Two timelines that were live at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RivalTimelines {
-    /// The one that went on.
+    /// The older timeline, which stayed in use.
     pub older: TimelineId,
-    /// The one that began meanwhile.
+    /// The timeline that began in the meantime.
     pub younger: TimelineId,
 }
 
-/// Chooses among timelines, given in the order of their numbers; none if there are none.
+/// Chooses among `timelines`, which must be in ascending order. Returns `None` if the slice is empty.
 ///
 /// # Errors
-/// Two timelines between which only the operator can choose.
+/// The two competing timelines, if only the operator can choose between them.
 pub fn live_timeline(
     timelines: &[KnownTimeline],
     target: &RecoveryTarget,
@@ -60,7 +62,7 @@ pub fn live_timeline(
         RecoveryTarget::Time(time) => UnixMillis::try_from(time.as_millisecond()).unwrap_or(0),
         _ => UnixMillis::MAX,
     };
-    let (mut passed_over, mut later) = (Vec::new(), Vec::new());
+    let (mut skipped, mut later) = (Vec::new(), Vec::new());
     let mut rest = timelines;
     while let Some((young, older)) = rest.split_last() {
         rest = older;
@@ -75,46 +77,49 @@ pub fn live_timeline(
             continue;
         }
         let rivals = rivals(young, began_at, older, target, activity);
-        let own = rivals.first().and_then(|_| activity.last_commit(id));
+        let own_last_commit = rivals.first().and_then(|_| activity.last_commit(id));
         let outlives = |commit: Commit, other: &KnownTimeline| {
             commit.at.min(time) >= other.last_archived_at.saturating_add(ENDED_AFTER_MS)
         };
-        let came_to_nothing = own.is_none() && young.backup_at.is_none();
-        if rivals
-            .iter()
-            .any(|(_, last)| came_to_nothing || outlives(*last, young))
-        {
-            passed_over.push(id);
+        let is_unused = own_last_commit.is_none() && young.backup_at.is_none();
+        if rivals.iter().any(|(_, last)| is_unused || outlives(*last, young)) {
+            skipped.push(id);
             continue;
         }
         for (rival, last) in rivals {
-            // A backup speaks only for the younger one: an old primary that comes back is backed up by its schedule, unasked.
-            let has_ended =
-                young.backup_at.is_some_and(|at| at > last.at) || own.is_some_and(|own| outlives(own, rival));
+            // A backup counts as evidence only for the younger timeline: an old primary that comes back is backed up
+            // automatically by its schedule.
+            let has_ended = young.backup_at.is_some_and(|at| at > last.at)
+                || own_last_commit.is_some_and(|own_last_commit| outlives(own_last_commit, rival));
             let older = rival.history.timeline();
             if !has_ended {
                 return Err(RivalTimelines { older, younger: id });
             }
-            passed_over.push(older);
+            skipped.push(older);
         }
-        // A drill on a lagging standby looks like a rollback that nobody has used yet: what it gave up is named.
+        // A drill on a lagging standby looks like a rollback that has not been used yet, so report the parent whose
+        // commits were discarded.
         if let Some(parent) = young.history.branches().last().map(|branch| branch.timeline)
             && young.backup_at.is_none()
-            && !passed_over.contains(&parent)
+            && !skipped.contains(&parent)
             && activity.last_commit(id).is_none()
             && activity
                 .last_commit(parent)
                 .is_some_and(|last| !young.history.holds(parent, last.lsn))
         {
-            passed_over.push(parent);
+            skipped.push(parent);
         }
         let history = successor(young, &later, activity).history.clone();
-        return Ok(Some(LiveTimeline { history, passed_over }));
+        return Ok(Some(LiveTimeline {
+            history,
+            passed_over: skipped,
+        }));
     }
     Ok(None)
 }
 
-/// Older timelines with commits that the young one lacks, and with a commit or a backup after it began. Each has its last commit.
+/// Returns the older timelines that have commits missing from `young`, and a commit or backup after `young` began. Each
+/// is paired with its last commit.
 fn rivals<'t>(
     young: &KnownTimeline,
     began_at: UnixMillis,
@@ -123,10 +128,10 @@ fn rivals<'t>(
     activity: &mut impl TimelineActivity,
 ) -> Vec<(&'t KnownTimeline, Commit)> {
     let shares_target = |old: &KnownTimeline| matches!(target, RecoveryTarget::Lsn(lsn) if old.history.timeline_at(*lsn) == young.history.timeline_at(*lsn));
-    let suspects = older
+    let candidates = older
         .iter()
         .filter(|old| old.last_archived_at > began_at && !shares_target(old));
-    suspects
+    candidates
         .filter_map(|old| {
             let id = old.history.timeline();
             let last = activity.last_commit(id)?;
@@ -136,8 +141,8 @@ fn rivals<'t>(
         .collect()
 }
 
-/// The timeline that took over after the target and gave nothing up, or else the live one itself. Both lead to the same state, but
-/// the end of the live one may be archived only in its successor's first segment.
+/// Returns the timeline that took over after the target without discarding commits, or else `live`. Both lead to the
+/// same state, but the end of `live` may be archived only in its successor's first segment.
 fn successor<'t>(
     live: &'t KnownTimeline,
     later: &[&'t KnownTimeline],
@@ -163,7 +168,8 @@ mod tests {
 
     const HOUR: u64 = 3_600_000;
 
-    /// Parent and fork position; the hour it began; position and hour of its last commit; the hour of its last archived file.
+    /// A timeline: (parent, fork position), start hour, (position, hour) of the last commit, and hour of the last
+    /// archived file.
     type Row = ((u32, u64), u64, Option<(u64, u64)>, u64);
 
     impl TimelineActivity for &[Row] {
@@ -212,7 +218,7 @@ mod tests {
         let at = |hour: i64| RecoveryTarget::Time(jiff::Timestamp::from_second(hour * 3600).unwrap());
         let lsn = |lsn| RecoveryTarget::Lsn(Lsn(lsn));
         let one = |lsn, hour| ((0, 0), 0, Some((lsn, hour)), hour);
-        // It leaves the first at position 100, in hour 10.
+        // Forks from timeline 1 at position 100, in hour 10.
         let two = |hour| ((1, 100), 10, Some((150, hour)), hour);
         let empty = ((1, 100), 10, None, 10);
         let three = |parent, fork| ((parent, fork), 30, Some((900, 40)), 40);
@@ -223,15 +229,15 @@ mod tests {
             ("the old clock is ahead", vec![one(90, 11), two(20)], end(), (1, 1), "2"),
             ("before a switchover", vec![one(90, 9), two(20)], at(8), (1, 1), "2"),
             ("a failover without commits yet", vec![one(90, 9), empty], end(), (1, 1), "2"),
-            ("an unused timeline gave commits up", vec![one(200, 9), empty], end(), (1, 1), "2, not 1"),
-            ("a recovery gave up an accident", vec![one(200, 9), two(20)], end(), (1, 8), "2"),
-            ("what it gave up is archived late", vec![((0, 0), 0, Some((200, 9)), 25), two(20)], end(), (1, 1), "2"),
+            ("an unused timeline discarded commits", vec![one(200, 9), empty], end(), (1, 1), "2, not 1"),
+            ("a recovery undid an accident", vec![one(200, 9), two(20)], end(), (1, 8), "2"),
+            ("the discarded WAL is archived late", vec![((0, 0), 0, Some((200, 9)), 25), two(20)], end(), (1, 1), "2"),
             ("a drill on a lagging standby", vec![((0, 0), 0, Some((200, 9)), 12), two(11)], end(), (1, 12), "1 or 2"),
             ("an idle old primary is backed up", vec![((0, 0), 0, Some((90, 9)), 12), two(11)], end(), (1, 12), "2"),
             ("a second recovery, to a later time", vec![one(200, 9), two(20)], at(8), (1, 1), "1"),
             ("between two recoveries", vec![one(200, 9), two(20), three(1, 120)], at(15), (1, 1), "2"),
             ("two failovers", vec![one(90, 9), two(20), three(2, 160)], end(), (1, 1), "3"),
-            ("a promotion came to nothing", vec![one(200, 12), empty], end(), (1, 1), "1, not 2"),
+            ("a promoted standby was never used", vec![one(200, 12), empty], end(), (1, 1), "1, not 2"),
             ("but it was backed up", vec![one(200, 12), empty], end(), (2, 11), "1 or 2"),
             ("a test yesterday", vec![one(200, 35), two(11)], end(), (1, 30), "1 or 2"),
             ("a test weeks ago", vec![one(200, 500), two(11)], end(), (1, 1), "1, not 2"),
@@ -239,14 +245,14 @@ mod tests {
             ("before that test", vec![one(200, 500), two(12)], at(9), (1, 1), "1"),
             ("a test, then a failover", vec![one(200, 29), two(11), three(1, 210)], end(), (1, 1), "3"),
             ("a failover, then a test", vec![one(90, 9), two(500), three(2, 120)], end(), (2, 20), "2, not 3"),
-            ("an old primary lived on", vec![one(200, 12), two(20)], end(), (2, 11), "1 or 2"),
+            ("an old primary kept running", vec![one(200, 12), two(20)], end(), (2, 11), "1 or 2"),
             ("and a backup followed its end", vec![one(200, 12), two(20)], end(), (2, 13), "2, not 1"),
-            ("or weeks did", vec![one(200, 12), two(500)], end(), (1, 1), "2, not 1"),
+            ("or weeks have passed since", vec![one(200, 12), two(500)], end(), (1, 1), "2, not 1"),
             ("a position that both share", vec![one(200, 12), two(20)], lsn(50), (1, 1), "2"),
             ("a position that each has", vec![one(200, 12), two(20)], lsn(120), (1, 1), "1 or 2"),
         ];
-        for (what, rows, target, backup, expected) in cases {
-            assert_eq!(choice(&rows, &target, backup), expected, "{what}");
+        for (case, rows, target, backup, expected) in cases {
+            assert_eq!(choice(&rows, &target, backup), expected, "{case}");
         }
     }
 }

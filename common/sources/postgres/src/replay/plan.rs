@@ -1,8 +1,8 @@
-//! Whether the WAL for a recovery is there, found out before anything is restored.
+//! Checks, before anything is restored, that the archive has the WAL that a PostgreSQL recovery needs.
 //!
-//! A server only finds out while it replays, hours later, and some ends it mistakes for the end of all WAL. Here the way from
-//! a backup to the target is laid over what is archived: which timeline leads there, which segments it takes, and what of
-//! them is missing. Source: the documentation, "Timelines", and how servers choose them (`tests/real_server`).
+//! The server would find a gap only during replay, hours later, and it mistakes some gaps for the end of the WAL. This
+//! module determines the timeline that leads from a backup to the target, the segments on that path, and which of them
+//! are missing. Source: the documentation, "Timelines", and how real servers choose them (`tests/real_server`).
 
 use crate::{
     archive::gaps::{Archive, Coverage, Need, Run, needed_segments},
@@ -16,40 +16,40 @@ use crate::{
     wal::history::TimelineHistory,
 };
 
-/// What a recovery begins with.
+/// The WAL range of the backup from which recovery starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupRange {
-    /// The timeline that it was taken on.
+    /// The timeline on which the backup was taken.
     pub timeline: TimelineId,
     /// Where replay begins.
     pub start: Lsn,
-    /// Where its files are consistent.
+    /// Where the backup's files become consistent.
     pub stop: Lsn,
 }
 
-/// The way to a target.
+/// The WAL needed to reach a target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WalPlan {
-    /// The timeline that the server must be told, by number.
+    /// The timeline number to configure on the server.
     pub timeline: TimelineId,
-    /// Segments that it reads, one after the other.
+    /// The segments that the server reads, in order.
     pub needs: Vec<Need>,
-    /// The last one before something is missing, or before the end.
+    /// The last segment before the first gap, or before the end.
     pub reaches: Option<Segment>,
-    /// That one, where only a part of it is there or belongs to the way.
+    /// Set if that last segment is only partly available, or only partly on the path.
     pub part: Option<LastPart>,
-    /// What is missing on the way, in the order of replay. Behind it nothing can be reached.
+    /// The missing segments, in replay order. WAL after the first gap is unreachable.
     pub missing: Vec<Run>,
 }
 
 impl WalPlan {
-    /// Whether all of the way is there.
+    /// Whether no needed segment is missing.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.missing.is_empty()
     }
 
-    /// Where the WAL that can be replayed ends at the latest.
+    /// Returns an upper bound for the end of the replayable WAL.
     #[must_use]
     pub fn end(&self) -> Option<Lsn> {
         let until = self.part.and_then(|part| part.until);
@@ -57,14 +57,14 @@ impl WalPlan {
     }
 }
 
-/// Lays the way from a backup to a target.
+/// Computes the WAL path from a backup to a target.
 ///
-/// Where the target is a time, a transaction or a name, nobody knows before in which segment it is: the way then goes as far
-/// as there is WAL.
+/// The segment that contains a time, transaction or name target is not known in advance, so the path then extends to
+/// the end of the WAL.
 ///
 /// # Errors
-/// `NotInHistory` when the timeline cannot be reached from the backup, `Refused` when its history is not archived or the
-/// target is before the end of the backup.
+/// `NotInHistory` if the timeline cannot be reached from the backup. `Refused` if its history is not archived or the
+/// target precedes the end of the backup.
 pub fn plan_wal(
     backup: BackupRange,
     archive: Archive<'_>,
@@ -84,14 +84,14 @@ pub fn plan_wal(
                 why: "it is before the end of the backup: choose an earlier snapshot",
             });
         }
-        // The byte there; the record that begins there may end later, which is the server's to see.
+        // Require the byte at the target. The record that starts there may end later, which is left to the server.
         RecoveryTarget::Lsn(lsn) => lsn.checked_add(1),
         RecoveryTarget::Latest
         | RecoveryTarget::Time(_)
         | RecoveryTarget::Xid(_)
         | RecoveryTarget::Name(_) => None,
     };
-    // A backup whose last byte is not on the way cannot become consistent.
+    // A backup whose last byte is not on the path cannot become consistent.
     let last = backup.stop.checked_sub(1).unwrap_or(Lsn::ZERO);
     history.legs(backup.timeline, last, None)?;
     let size = archive.segments.size();
@@ -107,7 +107,7 @@ pub fn plan_wal(
         part,
         missing,
     };
-    // Nor can one that the WAL ends in.
+    // Nor can a backup become consistent if the WAL ends before it does.
     if plan.is_whole() && plan.end().is_some_and(|end| end < backup.stop) {
         let number = size.number_at(last);
         plan.missing.push(Run {
@@ -130,8 +130,8 @@ fn history_of(archive: Archive<'_>, timeline: TimelineId) -> Result<TimelineHist
     }
 }
 
-/// The newest timeline of all, as servers choose it. Where it left the others before the backup ended, nothing is passed over in
-/// silence: what was abandoned by it would come back.
+/// Returns the history of the newest timeline, as PostgreSQL would choose it. If that timeline forked before the backup
+/// ended, this is an error: silently choosing an older one would bring back the changes that the fork abandoned.
 fn latest(backup: BackupRange, archive: Archive<'_>) -> Result<TimelineHistory, PgError> {
     let newest = archive.histories.range(backup.timeline..).next_back();
     match newest {
@@ -141,17 +141,18 @@ fn latest(backup: BackupRange, archive: Archive<'_>) -> Result<TimelineHistory, 
             why: "it branched off before the backup ended: choose an earlier snapshot, or specify the timeline as \
                  `current` or by number",
         }),
-        // Without its own history nothing before the backup is known, and nothing before it is needed.
+        // No history is archived for the backup's timeline. WAL before the backup is not needed, so treat the timeline
+        // as a root.
         None => Ok(TimelineHistory::root(backup.timeline)),
     }
 }
 
 #[cfg(test)]
 mod tests {
-use crate::archive::gaps::ArchivedSegments;
-use std::collections::BTreeMap;
     use super::*;
+    use crate::archive::gaps::ArchivedSegments;
     use crate::segment::SegmentSize;
+    use std::collections::BTreeMap;
 
     const SIZE: SegmentSize = SegmentSize::MIN;
     const MIB: u64 = 1 << 20;
@@ -174,7 +175,7 @@ use std::collections::BTreeMap;
         archive
     }
 
-    /// Timeline 2 left 1 in segment 20; timeline 3 left 1 as well, earlier, in segment 10.
+    /// Timeline 2 forked from 1 in segment 20. Timeline 3 also forked from 1, but earlier, in segment 10.
     fn histories() -> BTreeMap<TimelineId, TimelineHistory> {
         let root = TimelineHistory::root(timeline(1));
         let two = root.branch_off(timeline(2), Lsn(20 * MIB + 7), "").unwrap();
@@ -211,11 +212,11 @@ use std::collections::BTreeMap;
         let latest = |backup| plan(&all, backup, RecoveryTarget::Latest, TargetTimeline::Latest);
         let early = latest(backup(1, 5, 6)).unwrap();
         assert_eq!((early.timeline, early.end()), (timeline(3), Some(Lsn(13 * MIB))));
-        // Timeline 3 is newer, but left before this backup was taken.
+        // Timeline 3 is newer, but forked before this backup was taken.
         assert!(matches!(latest(backup(1, 15, 16)), Err(PgError::Refused { .. })));
         assert!(matches!(latest(backup(2, 25, 26)), Err(PgError::Refused { .. })));
         assert!(early.is_whole());
-        // No history beyond its own.
+        // No timeline is newer than the backup's own.
         let last = latest(backup(3, 11, 12)).unwrap();
         assert_eq!((last.timeline, last.end()), (timeline(3), Some(Lsn(13 * MIB))));
     }
@@ -223,7 +224,7 @@ use std::collections::BTreeMap;
     #[test]
     fn a_timeline_that_is_asked_for_must_be_reachable() {
         let all = [(1, 1, 20), (2, 20, 30), (3, 10, 12)];
-        let to = |backup, number| {
+        let plan_to = |backup, number| {
             plan(
                 &all,
                 backup,
@@ -231,12 +232,15 @@ use std::collections::BTreeMap;
                 TargetTimeline::Is(timeline(number)),
             )
         };
-        assert_eq!(to(backup(1, 15, 16), 2).unwrap().timeline, timeline(2));
+        assert_eq!(plan_to(backup(1, 15, 16), 2).unwrap().timeline, timeline(2));
         assert!(matches!(
-            to(backup(1, 15, 16), 3),
+            plan_to(backup(1, 15, 16), 3),
             Err(PgError::NotInHistory { .. })
         ));
-        assert!(matches!(to(backup(1, 5, 6), 4), Err(PgError::Refused { .. })));
+        assert!(matches!(
+            plan_to(backup(1, 5, 6), 4),
+            Err(PgError::Refused { .. })
+        ));
         let current = plan(
             &all,
             backup(1, 5, 6),
@@ -250,8 +254,8 @@ use std::collections::BTreeMap;
     fn what_is_missing_on_the_way_is_named_and_what_is_off_it_is_not() {
         let gap = [(1, 1, 7), (1, 9, 20)];
         let lsn = |mib: u64| RecoveryTarget::Lsn(Lsn(mib * MIB + 5));
-        let to = |target| plan(&gap, backup(1, 5, 6), target, TargetTimeline::Current).unwrap();
-        let latest = to(RecoveryTarget::Latest);
+        let plan_to = |target| plan(&gap, backup(1, 5, 6), target, TargetTimeline::Current).unwrap();
+        let latest = plan_to(RecoveryTarget::Latest);
         assert!(!latest.is_whole());
         assert_eq!(
             latest.missing,
@@ -262,10 +266,10 @@ use std::collections::BTreeMap;
             }]
         );
         assert_eq!(latest.end(), Some(Lsn(8 * MIB)));
-        assert!(to(lsn(7)).is_whole());
-        assert!(!to(lsn(8)).is_whole());
-        assert!(to(RecoveryTarget::Immediate).is_whole());
-        let beyond = to(lsn(25));
+        assert!(plan_to(lsn(7)).is_whole());
+        assert!(!plan_to(lsn(8)).is_whole());
+        assert!(plan_to(RecoveryTarget::Immediate).is_whole());
+        let beyond = plan_to(lsn(25));
         assert_eq!(beyond.missing.last().unwrap().last, 25);
     }
 

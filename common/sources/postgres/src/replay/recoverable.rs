@@ -1,6 +1,7 @@
-//! Until when a cluster could be recovered now, and why not further: the way from a snapshot to the end of the archived WAL.
+//! Computes the latest time to which a cluster can be recovered, and what limits it, by following the archived WAL from
+//! a snapshot.
 //!
-//! It needs no keys: only names and times of archived files, and what the server's agent reports.
+//! No keys are needed, only the names and times of archived files and the state that the server's agent reports.
 
 use crate::{
     lsn::{Lsn, TimelineId},
@@ -11,90 +12,90 @@ use crate::{
 use holdfast_core::UnixMillis;
 use std::{collections::BTreeMap, fmt};
 
-/// A server that archives has sent something within this time after a backup.
+/// A server with working archiving sends its first file within this time after a backup.
 const FIRST_FILE_MS: u64 = 10 * 60 * 1000;
-/// Timelines that went on side by side are reported for at least this long after one of them has ended.
+/// Concurrent timelines are reported for at least this long after one of them has ended.
 const SPLIT_MS: u64 = 24 * 3600 * 1000;
 
-/// A file of the archive.
+/// A file in the WAL archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchivedFile {
-    /// Its name.
+    /// The file name.
     pub name: String,
-    /// Bytes.
+    /// The size in bytes.
     pub len: u64,
-    /// When it arrived.
+    /// When the file arrived in the archive.
     pub at: UnixMillis,
-    /// When its server last wrote to it, if that is known: long before it arrived, after a backlog.
+    /// When the server last wrote to the file, if known. After a backlog this is long before its arrival.
     pub written_at: Option<UnixMillis>,
 }
 
-/// The snapshot that a recovery begins with.
+/// The snapshot from which recovery starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaseBackup {
-    /// Name of the first segment that it holds itself.
+    /// Name of the first WAL segment contained in the snapshot.
     pub first: String,
-    /// Name of the last one.
+    /// Name of the last WAL segment contained in the snapshot.
     pub last: String,
-    /// Where in that one it is consistent; zero where that is not known.
+    /// The position in the last segment at which the backup is consistent, or zero if unknown.
     pub stop: Lsn,
-    /// When it was complete.
+    /// When the backup finished.
     pub finished_at: UnixMillis,
 }
 
-/// What agents report of the running primary; the default when nothing is known.
+/// The state of the running primary, as reported by agents. The default means that nothing is known.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServerState {
     /// `archive_mode` is off.
     pub is_archiving_off: bool,
-    /// It is not the cluster that the snapshots are of.
+    /// The server runs a different cluster from the one in the snapshots.
     pub is_other_cluster: bool,
-    /// The file that it archived last, unless that may wait in a spool.
+    /// The last file that the server archived, unless that file may still be in a spool.
     pub last_archived: Option<String>,
     /// The last segment in which `wal_level` became minimal.
     pub minimal_in: Option<String>,
-    /// Histories of timelines. Without one, a timeline is taken to begin with its first archived segment.
+    /// Timeline histories. A timeline without one is assumed to begin at its first archived segment.
     pub histories: Vec<TimelineHistory>,
 }
 
-/// What is known of an archive.
+/// The state of a WAL archive.
 #[derive(Debug, Clone, Default)]
 pub struct ArchiveState {
-    /// Its files from the backup on at least, in any order.
+    /// The archived files, in any order. Includes at least all files since the backup.
     pub files: Vec<ArchivedFile>,
-    /// When a file last arrived; none when it is empty.
+    /// When the last file arrived, or `None` if the archive is empty.
     pub last_at: Option<UnixMillis>,
-    /// A file that was refused because its name had another content, and when.
+    /// The name of a file that was rejected because it conflicts with an archived file, and the time of the rejection.
     pub refused: Option<(String, UnixMillis)>,
-    /// The server that feeds it.
+    /// The server that writes to the archive.
     pub server: ServerState,
-    /// The WAL that was streamed, in range entries and in the tail.
+    /// The streamed WAL, in range entries and in the stream tail.
     pub streamed: StreamedWal,
 }
 
-/// Why a recovery gets no further.
+/// The reason why WAL replay cannot go further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
-    /// All archived WAL is reached: nothing is wrong.
+    /// All archived WAL can be replayed. This is the healthy state.
     EndOfArchive,
     /// The archive is empty.
     NoArchive,
-    /// The server archived once, and does no more.
+    /// The server used to archive WAL but has stopped.
     ArchivingOff,
-    /// This segment is not archived, and the server has passed it.
+    /// This segment is missing from the archive although the server has moved past it.
     Gap(Segment),
     /// `wal_level` became minimal in this segment.
     MinimalWal(Segment),
-    /// WAL was refused since then.
+    /// WAL has been rejected since this time.
     Refused(UnixMillis),
-    /// The server is another cluster now.
+    /// The server now runs a different cluster.
     OtherCluster,
-    /// The timeline that is alive begins with this segment, and does not descend from the backup.
+    /// The live timeline begins at this segment and does not descend from the backup.
     Forked(Segment),
 }
 
 impl Limit {
-    /// Its name for programs.
+    /// Returns the machine-readable name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -132,14 +133,15 @@ impl fmt::Display for Limit {
     }
 }
 
-/// How far a recovery gets.
+/// How far a cluster can be recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recoverable {
-    /// When the last segment that it reaches was last written to, or the backup ended. No later commit comes back.
+    /// When the last reachable segment was last written, or else when the backup ended. Later commits cannot be
+    /// recovered.
     pub until: UnixMillis,
-    /// Why not further.
+    /// Why recovery cannot go further.
     pub limit: Limit,
-    /// Two timelines that both got WAL after they had parted, the older one first.
+    /// Two timelines that both received WAL after they diverged, the older one first.
     pub split: Option<(TimelineId, TimelineId)>,
 }
 
@@ -163,105 +165,106 @@ fn time(at: UnixMillis) -> jiff::Timestamp {
     jiff::Timestamp::from_second((at / 1000).cast_signed()).unwrap_or(jiff::Timestamp::MAX)
 }
 
-/// Follows the archive from a backup to its end. None when the backup's names are not those of segments.
+/// Follows the archive from `backup` to its end. Returns `None` if the backup's segment names are invalid.
 #[must_use]
 pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis) -> Option<Recoverable> {
     let timelines = Timelines::of(archive, backup);
     let parse = |name: &str| Segment::parse(name, timelines.size).ok();
     let (first, last) = (parse(&backup.first)?, parse(&backup.last)?);
-    let alive = timelines.alive(last, backup.finished_at);
+    let live = timelines.alive(last, backup.finished_at);
     let server = &archive.server;
-    let on_way = |name: &str| {
+    let parse_on_path = |name: &str| {
         parse(name).filter(|segment| {
             segment.number() >= first.number()
-                && timelines.writer(last.timeline(), alive, segment.number()) == segment.timeline()
+                && timelines.writer(last.timeline(), live, segment.number()) == segment.timeline()
         })
     };
-    let minimal = server.minimal_in.as_deref().and_then(on_way);
+    let minimal = server.minimal_in.as_deref().and_then(parse_on_path);
     let refused = archive.refused.as_ref();
     let barriers = [
-        refused.and_then(|(name, since)| Some((on_way(name)?.number(), Limit::Refused(*since)))),
+        refused.and_then(|(name, since)| Some((parse_on_path(name)?.number(), Limit::Refused(*since)))),
         minimal.map(|segment| (segment.number(), Limit::MinimalWal(segment))),
         timelines
-            .fork_before(last, backup.stop, alive)
+            .fork_before(last, backup.stop, live)
             .map(|begin| (0, Limit::Forked(begin))),
     ];
     let barrier = barriers.into_iter().flatten().min_by_key(|(number, _)| *number);
-    let passed = server
+    let last_archived = server
         .last_archived
         .as_deref()
-        .and_then(on_way)
+        .and_then(parse_on_path)
         .map(Segment::number);
-    let stream_end = archive.streamed.end(alive);
+    let stream_end = archive.streamed.end(live);
     let streamed_to = stream_end.and_then(|(end, _)| end.checked_sub(1));
     let end = timelines
-        .segments(alive)
+        .segments(live)
         .next_back()
         .map(|(number, _)| number)
-        .max(passed)
+        .max(last_archived)
         .max(streamed_to.map(|last| timelines.size.number_at(last)));
 
-    // A backup is complete only some time after its WAL ends.
-    let own = (last.timeline(), last.number());
-    let own = (timelines.written.get(&own)).filter(|_| !timelines.unfinished.contains_key(&own));
-    let mut until = own.map_or(backup.finished_at, |at| backup.finished_at.min(*at));
+    // A backup finishes some time after its WAL ends.
+    let backup_end = (last.timeline(), last.number());
+    let backup_end =
+        (timelines.written.get(&backup_end)).filter(|_| !timelines.unfinished.contains_key(&backup_end));
+    let mut until = backup_end.map_or(backup.finished_at, |at| backup.finished_at.min(*at));
     let mut number = last.number() + 1;
-    let on_the_way = loop {
+    let path_limit = loop {
         if let Some((_, limit)) = barrier.filter(|(at, _)| *at <= number) {
             break Some(limit);
         }
         if end.is_none_or(|end| end < number) {
             break None;
         }
-        let writer = timelines.writer(last.timeline(), alive, number);
-        match timelines.written.get(&(writer, number)) {
+        let timeline = timelines.writer(last.timeline(), live, number);
+        match timelines.written.get(&(timeline, number)) {
             Some(at) => until = until.max(*at),
-            None => break Segment::new(writer, number, timelines.size).map(Limit::Gap),
+            None => break Segment::new(timeline, number, timelines.size).map(Limit::Gap),
         }
         // Later WAL exists, so the rest of this segment is missing.
-        if let Some(filled_to) = timelines.unfinished.get(&(writer, number))
+        if let Some(filled_to) = timelines.unfinished.get(&(timeline, number))
             && (Some(number) < end || streamed_to >= Some(*filled_to))
         {
-            break Segment::new(writer, number, timelines.size).map(Limit::Gap);
+            break Segment::new(timeline, number, timelines.size).map(Limit::Gap);
         }
         number += 1;
     };
     // Heartbeats extend the period while the server is idle.
-    if let (None, Some((reached, at))) = (on_the_way, stream_end)
+    if let (None, Some((reached, at))) = (path_limit, stream_end)
         && reached >= backup.stop
     {
         until = until.max(at);
     }
     let is_due = now.saturating_sub(backup.finished_at) > FIRST_FILE_MS;
-    // A server whose file is refused sends no later one, whatever backups are taken meanwhile.
-    let stuck = refused.filter(|(_, since)| archive.last_at <= Some(*since));
-    // A promoted standby whose `archive_command` leads elsewhere: only the server tells of its timeline.
-    let unseen =
+    // A server whose file is rejected sends no later files, even if new backups are taken.
+    let blocking_rejection = refused.filter(|(_, since)| archive.last_at <= Some(*since));
+    // A promoted standby whose `archive_command` points elsewhere: its timeline is known only from the server's report.
+    let unknown_timeline_segment =
         server.last_archived.as_deref().and_then(parse).filter(|segment| {
-            segment.timeline() > alive && !timelines.periods.contains_key(&segment.timeline())
+            segment.timeline() > live && !timelines.periods.contains_key(&segment.timeline())
         });
-    let limit = match (on_the_way, stuck) {
+    let limit = match (path_limit, blocking_rejection) {
         _ if server.is_other_cluster => Limit::OtherCluster,
-        _ if archive.last_at.is_none() && (is_due || server.is_archiving_off || on_the_way.is_some()) => {
+        _ if archive.last_at.is_none() && (is_due || server.is_archiving_off || path_limit.is_some()) => {
             Limit::NoArchive
         }
         (_, Some((_, since))) => Limit::Refused(*since),
         (Some(limit), None) => limit,
         (None, None) if server.is_archiving_off => Limit::ArchivingOff,
-        (None, None) => unseen.map_or(Limit::EndOfArchive, Limit::Gap),
+        (None, None) => unknown_timeline_segment.map_or(Limit::EndOfArchive, Limit::Gap),
     };
     let split = timelines.split(backup.finished_at.min(now.saturating_sub(SPLIT_MS)));
     Some(Recoverable { until, limit, split })
 }
 
-/// The segments of an archive, finished or streamed.
+/// The finished and streamed segments of an archive, by timeline.
 struct Timelines<'a> {
     size: SegmentSize,
-    /// When each arrived, by timeline and number.
+    /// When each segment arrived, by timeline and segment number.
     arrivals: BTreeMap<(TimelineId, u64), UnixMillis>,
-    /// When each was last written to, at the latest.
+    /// An upper bound for when each segment was last written.
     written: BTreeMap<(TimelineId, u64), UnixMillis>,
-    /// When the first and the last one of each timeline arrived.
+    /// When the first and last segment of each timeline arrived.
     periods: BTreeMap<TimelineId, (UnixMillis, UnixMillis)>,
     /// Where the streamed bytes of each unfinished segment end.
     unfinished: BTreeMap<(TimelineId, u64), Lsn>,
@@ -273,7 +276,7 @@ impl<'a> Timelines<'a> {
         // Streamed positions need the real size, even before a segment is finished.
         let size = segment_size_of(&backup.last, backup.stop).filter(|_| !archive.streamed.is_empty());
         let mut this = Self {
-            // Names of every size are read with the smallest.
+            // The smallest size can parse the segment names of every size.
             size: size.unwrap_or(SegmentSize::MIN),
             unfinished: BTreeMap::new(),
             arrivals: BTreeMap::new(),
@@ -324,7 +327,7 @@ impl<'a> Timelines<'a> {
             .find(|history| history.timeline() == timeline)
     }
 
-    /// Number of the segment in which a timeline began.
+    /// Returns the number of the segment in which `timeline` began.
     fn begin(&self, timeline: TimelineId) -> u64 {
         match self
             .history(timeline)
@@ -335,13 +338,13 @@ impl<'a> Timelines<'a> {
         }
     }
 
-    /// When `older` last got a segment from behind the beginning of `newer`.
+    /// Returns when the last segment of `older` arrived, if that segment comes after the start of `newer`.
     fn went_on(&self, older: TimelineId, newer: TimelineId) -> Option<UnixMillis> {
         let (number, at) = self.segments(older).next_back()?;
         (number > self.begin(newer)).then_some(at)
     }
 
-    /// The newest timeline that no older one has outlived.
+    /// Returns the newest timeline that no older one has outlived.
     fn alive(&self, backup: Segment, finished_at: UnixMillis) -> TimelineId {
         let is_outlived = |newer: TimelineId, last_at: UnixMillis| {
             let mut older = self.periods.range(backup.timeline()..newer);
@@ -349,35 +352,35 @@ impl<'a> Timelines<'a> {
                 || older.any(|(older, _)| self.went_on(*older, newer) > Some(last_at))
         };
         let mut newest_first = self.periods.range(backup.timeline()..).rev();
-        let alive = newest_first.find(|(timeline, period)| !is_outlived(**timeline, period.1));
-        alive.map_or(backup.timeline(), |(timeline, _)| *timeline)
+        let live = newest_first.find(|(timeline, period)| !is_outlived(**timeline, period.1));
+        live.map_or(backup.timeline(), |(timeline, _)| *timeline)
     }
 
-    /// The first segment of `alive`, if the backup is not in its past.
-    fn fork_before(&self, backup: Segment, stop: Lsn, alive: TimelineId) -> Option<Segment> {
-        let begin = self.begin(alive);
-        let descends = match self.history(alive) {
-            _ if alive == backup.timeline() => true,
+    /// Returns the first segment of the `live` timeline, if that timeline does not descend from the backup.
+    fn fork_before(&self, backup: Segment, stop: Lsn, live: TimelineId) -> Option<Segment> {
+        let begin = self.begin(live);
+        let descends = match self.history(live) {
+            _ if live == backup.timeline() => true,
             Some(history) => {
                 let left = history.switches().find(|switch| switch.left == backup.timeline());
                 left.is_some_and(|switch| switch.at > backup.start() && switch.at >= stop)
             }
             None => begin >= backup.number(),
         };
-        Segment::new(alive, begin, self.size).filter(|_| !descends)
+        Segment::new(live, begin, self.size).filter(|_| !descends)
     }
 
-    /// The timeline under whose name a recovery from `from` along `alive` reads that segment.
-    fn writer(&self, from: TimelineId, alive: TimelineId, number: u64) -> TimelineId {
-        if from == alive || number >= self.begin(alive) {
-            return alive;
+    /// Returns the timeline from which segment `number` is read when recovering from `from` along `live`.
+    fn writer(&self, from: TimelineId, live: TimelineId, number: u64) -> TimelineId {
+        if from == live || number >= self.begin(live) {
+            return live;
         }
-        if let Some(history) = self.history(alive) {
+        if let Some(history) = self.history(live) {
             return history.timeline_at(Lsn((number + 1) * u64::from(self.size.bytes()) - 1));
         }
         let mut between = self
             .periods
-            .range(from..alive)
+            .range(from..live)
             .rev()
             .map(|(timeline, _)| *timeline);
         between
@@ -385,7 +388,7 @@ impl<'a> Timelines<'a> {
             .unwrap_or(from)
     }
 
-    /// Two timelines that went on side by side, and both got WAL since that time.
+    /// Returns two timelines that ran concurrently and both received WAL after `since`.
     fn split(&self, since: UnixMillis) -> Option<(TimelineId, TimelineId)> {
         let mut recent = self.periods.iter().rev().filter(|(_, period)| period.1 >= since);
         recent.find_map(|(newer, period)| {

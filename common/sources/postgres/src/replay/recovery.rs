@@ -1,8 +1,8 @@
-//! What a restored cluster is told to recover to, and the settings that say so.
+//! PostgreSQL recovery targets and the settings that configure them.
 //!
-//! A server takes one target and stops when it is given two; it takes some combinations otherwise than people mean
-//! them. Those are refused here, before anything is restored. Source: the documentation, "Recovery Target" and
-//! "Archive Recovery", and what servers do with these settings (`tests/real_server`).
+//! A server accepts one target and refuses to start with two. It also interprets some combinations differently from
+//! what users intend. Those are rejected here, before anything is restored. Source: the documentation, "Recovery
+//! Target" and "Archive Recovery", and the behaviour of real servers (`tests/real_server`).
 
 use crate::{
     Lsn, SettingsFile, TimelineId,
@@ -11,36 +11,36 @@ use crate::{
 use jiff::Timestamp;
 use std::fmt;
 
-/// Longest name of a restore point, in bytes: servers hold 64 with the zero at its end.
+/// Maximum length of a restore point name in bytes. PostgreSQL stores 64, including the trailing NUL.
 const RESTORE_POINT_NAME_MAX: usize = 63;
-/// Lower ones stand for no transaction.
+/// The first normal transaction ID. Lower values are reserved.
 const FIRST_XID: u32 = 3;
 
 /// Where recovery ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RecoveryTarget {
-    /// Where the WAL ends.
+    /// At the end of the WAL.
     Latest,
     /// As soon as the files are consistent: the end of the backup.
     Immediate,
-    /// At the first transaction that ended later. Servers know microseconds; what is finer is cut off.
+    /// At the first transaction that ended after this time, which is truncated to microseconds.
     Time(Timestamp),
-    /// When that transaction ended. With its epoch or without: servers use the lower half.
+    /// At the end of this transaction. The epoch is optional, because PostgreSQL uses only the low 32 bits.
     Xid(u64),
-    /// At that position.
+    /// At this WAL position.
     Lsn(Lsn),
-    /// At the restore point that was given that name.
+    /// At the restore point with this name.
     Name(String),
 }
 
-/// What the server does once it is there.
+/// What the server does when it reaches the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetAction {
-    /// It takes writes, on a new timeline.
+    /// Accept writes on a new timeline.
     Promote,
-    /// It waits and answers queries, until it is told to go on.
+    /// Pause and answer queries until replay is resumed.
     Pause,
-    /// It stops, and goes on from there when it is started with another target.
+    /// Shut down. Replay continues from this point if the server is started with another target.
     Shutdown,
 }
 
@@ -57,11 +57,11 @@ impl fmt::Display for TargetAction {
 /// Which timeline recovery follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetTimeline {
-    /// The newest in the archive that began on the way.
+    /// The newest descendant timeline in the archive.
     Latest,
-    /// The one that the backup was taken on.
+    /// The timeline on which the backup was taken.
     Current,
-    /// That one.
+    /// A specific timeline.
     Is(TimelineId),
 }
 
@@ -75,17 +75,17 @@ impl fmt::Display for TargetTimeline {
     }
 }
 
-/// What becomes of the server.
+/// The role of the restored server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecoveryMode {
-    /// A server of its own once it is recovered.
+    /// An independent primary once recovery has finished.
     Primary,
-    /// A standby, which waits for more WAL where there is none.
+    /// A standby, which waits for more WAL when it runs out.
     Standby,
 }
 
 impl RecoveryMode {
-    /// The name of the empty file in the data directory that begins it.
+    /// Returns the name of the empty file in the data directory that enables this mode.
     #[must_use]
     pub const fn signal_file(self) -> &'static str {
         match self {
@@ -95,34 +95,34 @@ impl RecoveryMode {
     }
 }
 
-/// A recovery, complete.
+/// The complete configuration of a PostgreSQL recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
-    /// What becomes of the server.
+    /// The role of the restored server.
     pub mode: RecoveryMode,
-    /// How a standby reaches its primary (`primary_conninfo`); without it, it gets WAL by the command alone.
+    /// The `primary_conninfo` of a standby. Without it, WAL comes only from `restore_command`.
     pub primary: Option<String>,
-    /// How it gets WAL; see [`crate::restore_command`].
+    /// The command that fetches WAL; see [`crate::restore_command`].
     pub restore_command: String,
-    /// Where it ends.
+    /// Where recovery ends.
     pub target: RecoveryTarget,
-    /// Whether what is exactly at the target is still replayed. Only times, transactions and positions can leave it
-    /// out.
+    /// Whether the record exactly at the target is replayed. Only time, transaction and position targets can be
+    /// exclusive.
     pub inclusive: bool,
-    /// What then.
+    /// The action at the target.
     pub action: TargetAction,
-    /// Along which timeline.
+    /// The timeline to follow.
     pub timeline: TargetTimeline,
-    /// Whether `archive_mode` stays as the cluster had it. A copy must not archive to where its origin does: the
-    /// names of its segments would be the same, with other content.
+    /// Whether `archive_mode` keeps its original value. A copy must not write to the original's archive, because its
+    /// segments would have the same names but different content.
     pub keeps_archiving: bool,
 }
 
 impl Recovery {
-    /// The settings that say it: exactly one target, or none for the latest.
+    /// Returns the settings for this recovery. They contain exactly one target, or none for `Latest`.
     ///
     /// # Errors
-    /// `Refused` for what contradicts itself, `NotOne` for a target that no server takes.
+    /// `Refused` for contradictory options, `NotOne` for a target that PostgreSQL would reject.
     pub fn settings(&self) -> Result<Vec<(&'static str, String)>, PgError> {
         self.check()?;
         let mut settings = Vec::new();
@@ -143,7 +143,7 @@ impl Recovery {
             settings.push(("recovery_target_inclusive", inclusive.to_owned()));
         }
         if self.action == TargetAction::Pause || self.mode == RecoveryMode::Standby {
-            // Without it servers shut down where they should pause, and a standby answers nobody.
+            // Without this setting the server shuts down instead of pausing, and a standby accepts no connections.
             settings.push(("hot_standby", "on".to_owned()));
         }
         if !self.keeps_archiving {
@@ -152,16 +152,18 @@ impl Recovery {
         Ok(settings)
     }
 
-    /// Rewrites a `postgresql.auto.conf`: what was set of another recovery goes, this one is appended.
+    /// Replaces the recovery settings in a `postgresql.auto.conf` with those of this recovery.
+    ///
+    /// `other_settings` names the recovery settings found in another file. They are overridden with neutral values
+    /// before the new settings are appended.
     ///
     /// # Errors
-    /// Like [`Self::settings`], and `NotOne` for a value with a line break, `TooLarge`. The file is unchanged then.
-    ///
-    /// `elsewhere` are recovery settings that another file has: they are made to say nothing, before this one says what counts.
-    pub fn write_to(&self, file: &mut SettingsFile, elsewhere: &[String]) -> Result<(), PgError> {
+    /// Like [`Self::settings`], and also `NotOne` for a value with a line break, and `TooLarge`. The file is left
+    /// unchanged on error.
+    pub fn write_to(&self, file: &mut SettingsFile, other_settings: &[String]) -> Result<(), PgError> {
         let settings = self.settings()?;
         let mut changed = file.clone();
-        forget_recovery(&mut changed, elsewhere)?;
+        forget_recovery(&mut changed, other_settings)?;
         for (name, value) in settings {
             changed.set(name, &value)?;
         }
@@ -169,8 +171,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Refuses a position that the server would not accept: it stops when its target comes before its files are
-    /// consistent, which is at the end of the backup.
+    /// Rejects a target position before the end of the backup. The server would fail, because its files are not
+    /// consistent until then.
     ///
     /// # Errors
     /// `Refused`.
@@ -232,7 +234,7 @@ fn target_setting(target: &RecoveryTarget) -> Result<Option<(&'static str, Strin
         RecoveryTarget::Time(time) if *time < Timestamp::UNIX_EPOCH => {
             return bad(&time.to_string(), "the time must not be before 1970");
         }
-        // In the one form that every DateStyle reads alike.
+        // This format is parsed identically under every `DateStyle`.
         RecoveryTarget::Time(time) => (
             "recovery_target_time",
             time.strftime("%Y-%m-%d %H:%M:%S%.6f+00").to_string(),
@@ -255,23 +257,23 @@ fn target_setting(target: &RecoveryTarget) -> Result<Option<(&'static str, Strin
     }))
 }
 
-/// Removes from a `postgresql.auto.conf` what was set of a recovery. `elsewhere` are recovery settings that another file has: they are
-/// made to say nothing.
+/// Removes the recovery settings from a `postgresql.auto.conf`. `other_settings` names the recovery settings found in
+/// another file, which are overridden with neutral values.
 ///
 /// # Errors
 /// `TooLarge`.
-pub fn forget_recovery(file: &mut SettingsFile, elsewhere: &[String]) -> Result<(), PgError> {
+pub fn forget_recovery(file: &mut SettingsFile, other_settings: &[String]) -> Result<(), PgError> {
     file.remove(is_recovery_setting);
-    for name in elsewhere {
-        // The others are said anyway, or have no other meaning than their default.
-        if let Some(nothing) = nothing_of(name) {
-            file.set(name, nothing)?;
+    for name in other_settings {
+        // Names that are not recovery settings have no neutral value and are skipped.
+        if let Some(neutral) = nothing_of(name) {
+            file.set(name, neutral)?;
         }
     }
     Ok(())
 }
 
-/// Whether a setting belongs to one recovery and must not outlive it in a copy: targets, and where WAL comes from.
+/// Whether a setting applies to a single recovery and must not carry over to a copy: targets and WAL sources.
 #[must_use]
 pub fn is_recovery_setting(name: &str) -> bool {
     name.starts_with("recovery_target")
@@ -287,7 +289,7 @@ pub fn is_recovery_setting(name: &str) -> bool {
         )
 }
 
-/// The value by which a recovery setting says nothing.
+/// Returns the value that makes a recovery setting have no effect.
 fn nothing_of(name: &str) -> Option<&'static str> {
     match name {
         "recovery_target_inclusive" => Some("on"),
@@ -298,8 +300,8 @@ fn nothing_of(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The recovery settings that another file (`postgresql.conf`) still has. `postgresql.auto.conf` counts more where
-/// it sets the same, but a second target in another file makes the server refuse both.
+/// Returns the recovery settings in another file (`postgresql.conf`). `postgresql.auto.conf` overrides settings of the
+/// same name, but a second target in another file makes the server reject both.
 #[must_use]
 pub fn recovery_settings_in(file: &SettingsFile) -> Vec<String> {
     let mut names: Vec<String> = file.names().filter(|name| is_recovery_setting(name)).collect();
@@ -374,10 +376,10 @@ mod tests {
             .write_to(&mut file, &names)
             .unwrap();
         let text = String::from_utf8(file.render().to_vec()).unwrap();
-        let place = |what: &str| text.find(what).unwrap_or_else(|| panic!("{what} in {text}"));
-        assert!(place("recovery_end_command = ''") < place("restore_command = 'get"));
-        // Empty after the real one, the server would take it for a second target.
-        assert!(place("recovery_target_time = ''") < place("recovery_target_lsn = '0/4D'"));
+        let position = |needle: &str| text.find(needle).unwrap_or_else(|| panic!("{needle} in {text}"));
+        assert!(position("recovery_end_command = ''") < position("restore_command = 'get"));
+        // If the empty target came after the real one, the server would treat it as a second target.
+        assert!(position("recovery_target_time = ''") < position("recovery_target_lsn = '0/4D'"));
         assert!(!text.contains("port"), "{text}");
     }
 
@@ -454,7 +456,7 @@ mod tests {
             hot_standby = 'on'\n\
             archive_mode = 'off'\n";
         assert_eq!(written(&recovery, before), expected);
-        // And so does its own, when it is written again.
+        // Writing again replaces the settings instead of duplicating them.
         assert_eq!(written(&recovery, expected), expected);
         let archiving = Recovery {
             keeps_archiving: true,

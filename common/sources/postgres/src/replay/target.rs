@@ -1,8 +1,9 @@
-//! Where in the WAL a recovery ends that has a time, a transaction, a name or a position as its target.
+//! Locates a time, transaction, name or position target in the WAL.
 //!
-//! A server finds out while it replays, and fails at the end when it has met nothing of the kind: a time counts as reached only
-//! at a transaction that ended later, and a position only at a record that begins there or behind it. So whoever recovers looks first, and knows which WAL is needed. Source: the
-//! documentation, "Recovery Target", and what servers do with these targets (`tests/real_server`).
+//! PostgreSQL finds the target only during replay, and fails at the end of the WAL if it was never reached. A time is
+//! reached only at a transaction that ended later, and a position only at a record that starts at or after it. Scanning
+//! first tells the caller which WAL is needed. Source: the documentation, "Recovery Target", and the behaviour of real
+//! servers (`tests/real_server`).
 
 use crate::{
     lsn::Lsn,
@@ -16,42 +17,44 @@ use crate::{
 use jiff::Timestamp;
 use std::io::{self, Write};
 
-/// Records that end a transaction: commit and abort, and those of a prepared one. The highest bit means something else.
+/// Record types that end a transaction: commit and abort, of ordinary and prepared transactions. The highest bit is an
+/// unrelated flag.
 const ENDS: [u8; 4] = [0x00, 0x20, 0x30, 0x40];
-/// The records of a prepared one have its number in a place that varies.
+/// Record types that end a prepared transaction. They store its ID at a variable offset.
 const PREPARED_ENDS: [u8; 2] = [0x30, 0x40];
 /// The record of a restore point.
 const RESTORE_POINT: RecordKind = RecordKind {
     manager: 0,
     info: 0x70,
 };
-/// Bytes of such records that are kept: the header, what stands before the data, a time, and a name of 64 bytes.
+/// Number of bytes to capture from these records: the header, the blocks before the data, a time, and a 64-byte name.
 const KEPT: usize = 128;
-/// The record that prepares a transaction, and where its data has the time.
+/// The record that prepares a transaction, and the offset of the time in its data.
 const PREPARE: RecordKind = RecordKind {
     manager: TRANSACTIONS,
     info: 0x10,
 };
 const PREPARED_AT: usize = 16;
 
+/// The recovery target, in the form that is compared with records.
 #[derive(Debug, Clone)]
 enum Wanted {
-    /// A transaction that ended after that, or then too.
+    /// The first transaction that ended after `at`, or exactly at `at` if the target is exclusive.
     Time {
         at: i64,
         inclusive: bool,
     },
     Xid(u32),
     Name(String),
-    /// Any record that begins there or behind it.
+    /// The first record that starts at or after this position.
     Lsn(Lsn),
 }
 
-/// Looks through segments, one after the other, each of which is written to it.
+/// Searches consecutive segments for a recovery target. Their bytes are passed in through `Write`.
 #[derive(Debug)]
 pub struct TargetScan {
     wanted: Wanted,
-    /// Records that begin before are not replayed.
+    /// Records that start before this position are not replayed.
     from: Lsn,
     records: Records,
     pages: Pages,
@@ -62,8 +65,8 @@ pub struct TargetScan {
 }
 
 impl TargetScan {
-    /// For a target, in what is replayed from a position on, beginning with that segment; none for a target that is not looked for in
-    /// records.
+    /// Creates a scan of the WAL that is replayed from `from`, starting with `segment`. Returns `None` for a target
+    /// that does not depend on records.
     #[must_use]
     pub fn new(target: &RecoveryTarget, inclusive: bool, from: Lsn, segment: Segment) -> Option<Self> {
         let wanted = match target {
@@ -71,7 +74,7 @@ impl TargetScan {
                 at: time.as_microsecond(),
                 inclusive,
             },
-            // Servers use the lower half.
+            // PostgreSQL uses only the low 32 bits.
             RecoveryTarget::Xid(xid) => Wanted::Xid(*xid as u32),
             RecoveryTarget::Name(name) => Wanted::Name(name.clone()),
             RecoveryTarget::Lsn(lsn) => Wanted::Lsn(*lsn),
@@ -89,27 +92,27 @@ impl TargetScan {
         })
     }
 
-    /// Goes on with another segment. A record goes on there if it is the next one.
+    /// Starts another segment. A pending record continues there if the segment is the next in sequence.
     pub fn begin(&mut self, segment: Segment) {
         self.pages = Pages::of(segment);
     }
 
-    /// Where the record begins at which a server that has all this ends its recovery.
+    /// Returns the start of the record at which recovery would stop, if the target was found.
     #[must_use]
     pub fn reached(&self) -> Option<Lsn> {
         self.reached
     }
 
-    /// Where the last record before the target begins that ends or prepares a transaction.
+    /// Returns the start of the last record before the target that ends or prepares a transaction.
     ///
-    /// A server that is given a time replays all that precedes the first later commit, including what no rollback undoes, such as
-    /// the removal of a database's files. A server that is given this position does not.
+    /// With a time target, PostgreSQL replays everything before the first later commit. That includes changes that no
+    /// rollback undoes, such as the removal of a database's files. Using this position as the target avoids that.
     #[must_use]
     pub fn last_before(&self) -> Option<Lsn> {
         self.last_before
     }
 
-    /// Whether nothing was met of which it cannot be told.
+    /// Whether the result is certain. `false` if some record could not be compared with the target.
     #[must_use]
     pub fn is_sure(&self) -> bool {
         self.is_sure
@@ -121,21 +124,21 @@ impl TargetScan {
         Timestamp::from_microsecond(self.newest?).ok()
     }
 
-    /// False when nothing more of the segment is needed.
+    /// Scans one page. Returns `false` if the rest of the segment is not needed.
     fn page(&mut self, page: &[u8], position: u64) -> bool {
         let mut records = std::mem::take(&mut self.records);
-        let goes_on = records.page(page, position, kept, |record| self.record(record));
+        let has_more = records.page(page, position, kept, |record| self.record(record));
         self.records = records;
-        goes_on && self.reached.is_none()
+        has_more && self.reached.is_none()
     }
 
     fn record(&mut self, record: &Record) {
-        let here = Lsn(record.at);
-        if self.reached.is_some() || here < self.from {
+        let position = Lsn(record.at);
+        if self.reached.is_some() || position < self.from {
             return;
         }
         if let Wanted::Lsn(lsn) = self.wanted {
-            self.reached = (here >= lsn).then_some(here);
+            self.reached = (position >= lsn).then_some(position);
             return;
         }
         let Some(kind) = record.kind().filter(|kind| kept(*kind) > 0) else {
@@ -146,7 +149,7 @@ impl TargetScan {
                 .time_at(PREPARED_AT)
                 .is_some_and(|at| !self.wanted.is_before(at))
             {
-                self.last_before = Some(here);
+                self.last_before = Some(position);
             }
             return;
         }
@@ -158,8 +161,8 @@ impl TargetScan {
             self.newest = self.newest.max(Some(at));
         }
         match self.wanted.is_met(kind, at, record) {
-            Some(true) => self.reached = Some(here),
-            Some(false) if is_end(kind) => self.last_before = Some(here),
+            Some(true) => self.reached = Some(position),
+            Some(false) if is_end(kind) => self.last_before = Some(position),
             Some(false) => {}
             None => self.is_sure = false,
         }
@@ -175,12 +178,12 @@ fn kept(kind: RecordKind) -> usize {
 }
 
 impl Wanted {
-    /// Whether the target is a time that excludes what happened at `time`.
+    /// Whether the target is a time that excludes an event at `time`.
     fn is_before(&self, time: i64) -> bool {
         matches!(*self, Self::Time { at, inclusive } if time > at || (time == at && !inclusive))
     }
 
-    /// Whether recovery ends at a record that has that time; none where it cannot be told.
+    /// Whether recovery stops at `record`, whose time is `at`. Returns `None` if that cannot be determined.
     fn is_met(&self, kind: RecordKind, at: i64, record: &Record) -> Option<bool> {
         Some(match self {
             Self::Time { .. } if is_end(kind) => self.is_before(at),
@@ -200,7 +203,7 @@ fn is_end(kind: RecordKind) -> bool {
     kind.manager == TRANSACTIONS && ENDS.contains(&(kind.info & 0x70))
 }
 
-/// Never fails: in what is no WAL there is nothing to find.
+/// Writes never fail. Data that is not WAL yields no results.
 impl Write for TargetScan {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut pages = std::mem::take(&mut self.pages);
@@ -231,7 +234,7 @@ mod tests {
     const PREPARE: u8 = 0x10;
     const ABORT: u8 = 0x20;
     const COMMIT_PREPARED: u8 = 0x30;
-    /// Its record says more than the time.
+    /// Flag: the record has more data after the time.
     const HAS_MORE: u8 = 0x80;
     const SIZE: SegmentSize = SegmentSize::MIN;
     const AT: i64 = 1_797_000_000_123_456;
@@ -258,14 +261,14 @@ mod tests {
         RecoveryTarget::Time(Timestamp::from_microsecond(at).unwrap())
     }
 
-    /// WAL with these records, its first page with the header of a segment.
+    /// Builds WAL from `records`, with a segment header on the first page.
     fn wal(records: &[Vec<u8>]) -> Vec<u8> {
         let mut bytes = pages(records).concat();
         head(&mut bytes);
         bytes
     }
 
-    /// Says what segments say at their beginning: timeline and sizes.
+    /// Fills in the segment header's timeline and sizes.
     fn head(bytes: &mut [u8]) {
         bytes[4..8].copy_from_slice(&1_u32.to_le_bytes());
         bytes[32..36].copy_from_slice(&SIZE.bytes().to_le_bytes());
@@ -355,7 +358,7 @@ mod tests {
             &records
         ));
         assert!(!reaches(&RecoveryTarget::Name("before".into()), &records));
-        // Whose end that is stands elsewhere in the record.
+        // This record stores its transaction ID elsewhere.
         let prepared = scan(&xid(702), true, &wal(&[end(COMMIT_PREPARED, AT, 0)]), 1000);
         assert!(prepared.reached().is_none() && !prepared.is_sure());
         for target in [RecoveryTarget::Latest, RecoveryTarget::Immediate] {
@@ -399,7 +402,8 @@ mod tests {
     #[test]
     fn a_record_may_begin_in_one_segment_and_end_in_the_next() {
         let size = SIZE.bytes() as usize;
-        // The commit begins eight bytes before the segment's end: pages have headers of 24 bytes, the first one of 40.
+        // The commit starts eight bytes before the end of the segment. Page headers have 24 bytes, and the first
+        // has 40.
         let filled = size / PAGE * (PAGE - 24) - 16 - 8;
         let mut all = wal(&[record(10, 0, &vec![1; filled - 24 - 5]), end(COMMIT, AT + 1, 7)]);
         // A segment's first page has the longer header.

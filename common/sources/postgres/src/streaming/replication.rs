@@ -8,12 +8,13 @@ use crate::{
 };
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 
+/// The subject of error messages.
 const WHAT: &str = "a replication message";
-/// The type byte and the length.
+/// Size of the type byte and the length field.
 const HEADER_LEN: usize = 5;
-/// The longest message: a timeline history, or 16 WAL pages of 64 KiB.
+/// Maximum message size: a timeline history, or 16 WAL pages of 64 KiB.
 const MESSAGE_MAX: usize = PG_HISTORY_MAX + (2 << 20);
-/// The longest error text that is kept, in characters.
+/// Maximum number of characters kept from each field of an error.
 const TEXT_MAX: usize = 500;
 /// Replication commands return at most four columns.
 const COLUMNS_MAX: usize = 16;
@@ -23,7 +24,7 @@ const EPOCH: UnixMillis = 946_684_800_000;
 /// A message from the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServerMessage<'a> {
-    /// A step of the login.
+    /// An authentication step.
     Authentication(Authentication<'a>),
     /// The command or the connection failed.
     Error {
@@ -44,36 +45,36 @@ pub enum ServerMessage<'a> {
         start: Lsn,
         /// The end of the WAL that the server could send at that time.
         server_end: Lsn,
-        /// By the server's clock.
+        /// The send time, by the server's clock.
         sent_at: UnixMillis,
         /// The WAL. It can cross a segment boundary.
         bytes: &'a [u8],
     },
     /// The server is alive.
     Keepalive {
-        /// The end of the WAL that it has sent.
+        /// The end of the WAL that the server has sent.
         sent_end: Lsn,
-        /// By the server's clock.
+        /// The send time, by the server's clock.
         sent_at: UnixMillis,
-        /// It wants a status update now.
+        /// Whether the server requests an immediate status update.
         wants_reply: bool,
     },
     /// A notice or description, which a receiver does not need.
     Other,
 }
 
-/// What the server asks for during the login.
+/// An authentication request or result from the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Authentication<'a> {
-    /// The login succeeded.
+    /// Authentication succeeded.
     Ok,
-    /// The password in clear text.
+    /// Requests the password in clear text.
     Password,
-    /// The password's MD5 hash with this salt.
+    /// Requests the password's MD5 hash with this salt.
     Md5([u8; 4]),
-    /// The first SCRAM-SHA-256 message.
+    /// Requests the first SCRAM-SHA-256 message.
     Scram,
-    /// The answer to this SCRAM challenge.
+    /// Requests the answer to this SCRAM challenge.
     ScramContinue(&'a [u8]),
     /// The server's SCRAM signature.
     ScramFinal(&'a [u8]),
@@ -84,7 +85,7 @@ pub enum Authentication<'a> {
 /// The result of `IDENTIFY_SYSTEM`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerIdentity {
-    /// The cluster.
+    /// The cluster's system identifier.
     pub system_id: SystemId,
     /// The server's current timeline.
     pub timeline: TimelineId,

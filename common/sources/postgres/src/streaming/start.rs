@@ -1,4 +1,4 @@
-//! Where WAL streaming continues, given the end of the journal and the server's timeline history.
+//! Decides where WAL streaming resumes, given the end of the journal and the server's timeline history.
 
 use crate::{
     lsn::{Lsn, TimelineId},

@@ -6,8 +6,8 @@ use crate::{
 };
 use holdfast_core::{StreamId, StreamPosition, StreamRange, UnixMillis, coalesce_ranges};
 
-/// The segments at the end of a span that are considered. A writer archives each segment before it streams the next, so earlier
-/// ones exist as files; otherwise they count as missing.
+/// Maximum number of segments considered at the end of a span. A writer archives each segment before it streams the
+/// next, so earlier ones exist as files; otherwise they count as missing.
 const SPAN_SEGMENTS_MAX: u64 = 8;
 /// The segment size that `initdb` uses by default.
 const USUAL_SIZE: u64 = 16 << 20;
@@ -54,7 +54,7 @@ impl StreamedSegment {
 }
 
 impl StreamedWal {
-    /// From range entries and tail frames, in any order.
+    /// Builds the map from range entries and stream tail frames, in any order.
     #[must_use]
     pub fn new(ranges: impl IntoIterator<Item = StreamRange>) -> Self {
         Self {
@@ -163,7 +163,8 @@ pub fn segments_of_range(range: &StreamRange, size: SegmentSize) -> Option<(Segm
     Some((size.segment_at(timeline, Lsn(range.start)).min(last), last))
 }
 
-/// The size for which the segment `name` holds the byte before `end`. Where several fit, the usual size is preferred.
+/// Returns the segment size for which segment `name` contains the byte before `end`. If several fit, the default size
+/// is preferred.
 #[must_use]
 pub fn segment_size_of(name: &str, end: Lsn) -> Option<SegmentSize> {
     let last = end.checked_sub(1)?;

@@ -1,8 +1,9 @@
-//! Finds where replay would end although the WAL goes on.
+//! Detects corruption that would end WAL replay although more WAL follows.
 //!
-//! A server takes the first record that it cannot read for the end of the WAL: one with a wrong checksum, or one that does not name
-//! the record before it. The true end looks the same. So it counts as damage only if an intact record follows. A power cut
-//! tears the segment that is being written: within that one, and without a target, only a record of a transaction's end counts.
+//! PostgreSQL treats the first unreadable record as the end of the WAL: one with a wrong checksum, or one that does not
+//! point to its predecessor. The true end looks the same, so an unreadable record counts as damage only if an intact
+//! record follows. A power cut can tear the segment that is being written. Within the same segment, and without a
+//! target, the later record must therefore be a transaction end.
 
 use crate::{
     lsn::Lsn,
@@ -16,31 +17,32 @@ const SWITCH: RecordKind = RecordKind {
     info: 0x40,
 };
 
-/// A place that replay does not pass.
+/// A point of corruption that replay cannot pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WalBreak {
-    /// Where the last record begins that is replayed; the start of replay if there is none.
+    /// The start of the last replayable record, or the start of replay if there is none.
     pub last: Lsn,
     /// The segment in which replay fails.
     pub segment: Segment,
 }
 
-/// Follows the chain of records as a server does.
+/// Follows the chain of records as PostgreSQL does during replay.
 #[derive(Debug, Default)]
 pub(crate) struct WalCheck {
     from: u64,
-    /// Records that begin behind it are not needed.
+    /// Records that start after this position are not needed.
     until: Option<Lsn>,
     segment: Option<Segment>,
-    /// Begin and end of the last record that is replayed.
+    /// Start and end of the last replayable record.
     last: Option<(u64, u64)>,
-    /// Of the last page that is replayed.
+    /// The timeline of the last replayable page.
     timeline: u32,
     is_switched: bool,
-    /// Where the chain has ended.
+    /// The segment in which the record chain ended.
     ended_in: Option<Segment>,
+    /// Whether an intact record was found after the end of the chain.
     goes_on: bool,
-    /// The page before, and its position: a wrong length shows only on the next one.
+    /// The previous page and its position. A wrong record length becomes apparent only on the next page.
     before: (Vec<u8>, u64),
 }
 
@@ -81,7 +83,7 @@ impl WalCheck {
         self.ended_in = self.ended_in.or(self.segment);
     }
 
-    /// Takes each record that ends in a page, before [`Self::page`].
+    /// Processes a record. Call this for each record that ends in a page, before [`Self::page`].
     pub(crate) fn record(&mut self, record: &Record) {
         if record.at < self.from || self.ended_in.is_some() || self.is_done() {
             return;
@@ -98,7 +100,8 @@ impl WalCheck {
         }
     }
 
-    /// Takes a page; `is_full` if records fill it. False: no more of the segment is needed.
+    /// Processes a page. `is_full` tells whether records fill it. Returns `false` if the rest of the segment is not
+    /// needed.
     pub(crate) fn page(&mut self, page: &[u8], position: u64, is_full: bool) -> bool {
         if self.is_done() {
             return false;
@@ -117,17 +120,19 @@ impl WalCheck {
             self.before.1 = position;
             return true;
         }
-        // A promotion recycles the segments that it leaves behind, perhaps for the very same positions.
+        // A promotion recycles the segments of the old timeline, possibly for the same positions.
         let is_leftover = timeline.is_some_and(|timeline| timeline < self.timeline);
-        let (before, at) = std::mem::take(&mut self.before);
-        self.goes_on = self.has_later(&before, at) || !is_leftover && self.has_later(page, position);
+        let (previous_page, previous_position) = std::mem::take(&mut self.before);
+        self.goes_on = self.has_later(&previous_page, previous_position)
+            || !is_leftover && self.has_later(page, position);
         !self.goes_on
     }
 
-    /// Whether a page has an intact record behind the last one. Leftovers in a recycled segment name older predecessors.
+    /// Whether `page` has an intact record after the last replayable one. Leftovers in a recycled segment point to
+    /// older predecessors.
     fn has_later(&self, page: &[u8], position: u64) -> bool {
         let last = self.last_begin();
-        let counts = if self.until.is_none() && self.ended_in == self.segment {
+        let is_evidence = if self.until.is_none() && self.ended_in == self.segment {
             may_end_transaction
         } else {
             begins_with_record
@@ -148,7 +153,7 @@ mod tests {
     };
     use std::io::Write as _;
 
-    /// Data bytes of each record, and where it begins. The header of the third lies in two pages.
+    /// The data length and offset of each record. The third record's header spans two pages.
     const RECORDS: [(usize, usize); 8] = [
         (6, 40),
         (8083, 72),
@@ -168,13 +173,14 @@ mod tests {
         Lsn(START + at(index) as u64)
     }
 
+    /// Sets a record's predecessor and updates its checksum.
     fn seal(record: &mut [u8], previous: Lsn) {
         record[8..16].copy_from_slice(&previous.0.to_le_bytes());
         let crc = crc32c::crc32c(&[&record[24..], &record[..20]].concat());
         record[20..24].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// Five pages of timeline 2, the last one empty.
+    /// Builds five pages of timeline 2, the last of them empty.
     fn wal() -> Vec<u8> {
         let mut records = RECORDS.map(|(len, _)| record(1, 0, &vec![7; len]));
         for (index, record) in records.iter_mut().enumerate() {
@@ -193,7 +199,7 @@ mod tests {
         type Change = fn(&mut [u8]);
         #[rustfmt::skip]
         let cases: [(&str, Change, Option<usize>, Option<usize>); 14] = [
-            ("whole", |_| {}, None, None),
+            ("intact", |_| {}, None, None),
             ("a bit of data", |wal| wal[at(3) + 9000] ^= 1, None, Some(2)),
             ("a bit of a split header", |wal| wal[at(2) + 4] ^= 1, None, Some(1)),
             ("a page of zeros", |wal| wal[2 * PAGE..3 * PAGE].fill(0), None, Some(2)),
@@ -202,8 +208,8 @@ mod tests {
             ("a length beyond the page", |wal| wal[at(5) + 2] = 1, None, Some(4)),
             ("another server's WAL", |wal| seal(&mut wal[at(5)..at(6)], Lsn(START)), None, Some(4)),
             ("at the target", |wal| wal[at(5) + 30] ^= 1, Some(5), Some(4)),
-            ("behind the target", |wal| wal[at(5) + 30] ^= 1, Some(4), None),
-            ("a hole before no commit", |wal| { wal[at(6)] = 0; wal[at(7) + 17] = 10; seal(&mut wal[at(7)..at(7) + 32], lsn(6)) }, None, None),
+            ("after the target", |wal| wal[at(5) + 30] ^= 1, Some(4), None),
+            ("a hole followed by no commit", |wal| { wal[at(6)] = 0; wal[at(7) + 17] = 10; seal(&mut wal[at(7)..at(7) + 32], lsn(6)) }, None, None),
             ("a torn end", |wal| wal[at(3) + 9000..].fill(0), None, None),
             ("leftovers of an old segment", |wal| seal(&mut wal[at(7)..at(7) + 32], Lsn(8)), None, None),
             ("leftovers of an old timeline", |wal| { wal[at(3)..3 * PAGE].fill(0); wal[3 * PAGE + 4] = 1 }, None, None),

@@ -1,4 +1,4 @@
-//! Names of the files that a server hands to `archive_command`.
+//! Parses the names of the files that PostgreSQL passes to `archive_command`.
 
 use crate::{
     error::{PgError, not_one},
@@ -7,31 +7,31 @@ use crate::{
 };
 use std::fmt;
 
-/// A file that a server archives. Anything else that comes by that way is a mistake and is refused.
+/// A file that PostgreSQL archives. Any other file passed to the archiver is a mistake and is rejected.
 ///
 /// Source: the documentation, "Continuous Archiving", and names found in archives of real servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WalFile {
-    /// A whole segment.
+    /// A complete segment.
     Segment(Segment),
-    /// The last segment of a timeline that ended in the middle of it: `.partial`.
+    /// The last segment of a timeline that ended mid-segment: `.partial`.
     Partial(Segment),
-    /// How a timeline came to be: `.history`.
+    /// A timeline history file: `.history`.
     History(TimelineId),
-    /// The note of a finished backup, named after the segment and the offset in it where the backup began.
+    /// A backup history file, named after the segment and offset at which the backup began.
     Backup {
-        /// Where the backup began.
+        /// The segment in which the backup began.
         segment: Segment,
-        /// Bytes from the beginning of that segment.
+        /// The byte offset within that segment.
         offset: u32,
     },
 }
 
 impl WalFile {
-    /// Reads a name, without any directory.
+    /// Parses a file name without its directory.
     ///
     /// # Errors
-    /// `NotOne` for anything that no server of this segment size hands over.
+    /// `NotOne` for a name that a server with this segment size would never archive.
     pub fn parse(name: &str, size: SegmentSize) -> Result<Self, PgError> {
         let bad = |why| not_one("the name of a file to archive", name, why);
         if let Some(timeline) = name.strip_suffix(".history") {
@@ -61,7 +61,7 @@ impl WalFile {
         Ok(Self::Backup { segment, offset })
     }
 
-    /// The timeline that it belongs to.
+    /// Returns the file's timeline.
     #[must_use]
     pub const fn timeline(&self) -> TimelineId {
         match self {
@@ -72,7 +72,7 @@ impl WalFile {
         }
     }
 
-    /// The longest that such a file may be, in bytes. Segments, `.partial` ones too, are exactly of this length.
+    /// Returns the maximum file size in bytes. Segments, including `.partial` ones, have exactly this size.
     #[must_use]
     pub const fn len_max(&self) -> usize {
         match self {

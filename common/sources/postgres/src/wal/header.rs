@@ -1,8 +1,8 @@
-//! Heads of WAL segments: whether the bytes that are handed over under a name are what the name says.
+//! Decodes WAL segment headers and checks that a file is the segment that its name claims.
 //!
-//! Each page of the WAL begins with a header, and the first one of a segment with a longer one that also names the
-//! cluster and the sizes. Source: what `pg_waldump` checks, and the heads of segments that servers of all known
-//! versions archived (`tests/golden`).
+//! Every WAL page starts with a header. The first page of a segment has a long header, which also identifies the
+//! cluster and the sizes. Source: the checks in `pg_waldump`, and headers of segments archived by all supported
+//! versions (`tests/golden`).
 
 use crate::{
     error::{PgError, malformed},
@@ -14,41 +14,41 @@ use crate::{
 };
 use std::fmt;
 
-/// Bytes of a segment that its header takes, and that are enough for all checks here.
+/// Size of a segment's header in bytes. The checks here need no more than this.
 pub const WAL_HEADER_LEN: usize = 40;
-/// Flag: the page begins with the rest of a record.
+/// Flag: the page starts with the continuation of a record.
 const CONTINUES: u16 = 1;
-/// Flag: the header is the long one.
+/// Flag: the page has a long header.
 const LONG: u16 = 2;
-/// All flags that servers set.
+/// All valid flags.
 const FLAGS: u16 = 0x000f;
 const WHAT: &str = "a WAL segment";
 
 /// The header of a segment's first page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WalHeader {
-    /// The version of the server that wrote it.
+    /// The version of the server that wrote the segment.
     pub version: PgVersion,
-    /// Whether it begins with the rest of a record of the segment before.
+    /// Whether the segment starts with the continuation of a record from the previous segment.
     pub continues: bool,
     /// The timeline that wrote the first page.
     pub timeline: TimelineId,
-    /// The position of its first byte.
+    /// The position of the segment's first byte.
     pub start: Lsn,
-    /// The cluster.
+    /// The cluster's system identifier.
     pub system_id: SystemId,
-    /// Bytes of the segment.
+    /// The segment size in bytes.
     pub segment_len: u32,
-    /// Bytes of one of its pages.
+    /// The WAL page size in bytes.
     pub block_len: u32,
 }
 
 /// The cluster that WAL must come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cluster {
-    /// Its identity.
+    /// The system identifier.
     pub system_id: SystemId,
-    /// The version of its servers.
+    /// The PostgreSQL version.
     pub version: PgVersion,
 }
 
@@ -56,7 +56,7 @@ impl WalHeader {
     /// Decodes the first bytes of a segment.
     ///
     /// # Errors
-    /// `Malformed` when they are too few or no such header, `UnknownVersion`.
+    /// `Malformed` if the header is truncated or invalid; `UnknownVersion`.
     pub fn decode(head: &[u8]) -> Result<Self, PgError> {
         let head = head
             .get(..WAL_HEADER_LEN)
@@ -84,17 +84,17 @@ impl WalHeader {
         })
     }
 
-    /// Checks that bytes of that length which begin with this header are that segment (or its `.partial`) of that
-    /// cluster. What stands behind the header is not looked at.
+    /// Checks that a file of `len` bytes with this header is `segment` (or its `.partial` file) of `cluster`. The data
+    /// after the header is not checked.
     ///
-    /// The first page may be of an older timeline: a promotion in the middle of a segment copies what came before
-    /// into the new timeline's segment of the same number. Whether that older timeline is the right one is
-    /// [`Self::check_history`]'s to say; history files may be archived later than segments.
+    /// The first page may belong to an older timeline, because a promotion in the middle of a segment copies the
+    /// preceding WAL into the new timeline's segment of the same number. [`Self::check_history`] verifies that timeline
+    /// separately, since history files may be archived later than segments.
     ///
     /// # Errors
-    /// `Foreign` naming what differs.
+    /// `Foreign`, naming the field that differs.
     pub fn check(&self, segment: Segment, len: u64, cluster: &Cluster) -> Result<(), PgError> {
-        let differs = |field, found: &dyn fmt::Display, expected: &dyn fmt::Display| {
+        let mismatch = |field, found: &dyn fmt::Display, expected: &dyn fmt::Display| {
             Err(PgError::Foreign {
                 what: segment.to_string(),
                 field,
@@ -103,40 +103,40 @@ impl WalHeader {
             })
         };
         if self.version != cluster.version {
-            return differs("version", &self.version, &cluster.version);
+            return mismatch("version", &self.version, &cluster.version);
         }
         if self.system_id != cluster.system_id {
-            return differs("system identifier", &self.system_id, &cluster.system_id);
+            return mismatch("system identifier", &self.system_id, &cluster.system_id);
         }
         if self.segment_len != segment.size().bytes() {
-            return differs("segment size", &self.segment_len, &segment.size().bytes());
+            return mismatch("segment size", &self.segment_len, &segment.size().bytes());
         }
         if len != u64::from(segment.size().bytes()) {
-            return differs("length", &len, &segment.size().bytes());
+            return mismatch("length", &len, &segment.size().bytes());
         }
         if self.start != segment.start() {
-            return differs("position", &self.start, &segment.start());
+            return mismatch("position", &self.start, &segment.start());
         }
         if self.timeline > segment.timeline() {
-            return differs("timeline", &self.timeline, &segment.timeline());
+            return mismatch("timeline", &self.timeline, &segment.timeline());
         }
         Ok(())
     }
 
-    /// Checks that the first page was written by the timeline that wrote that part of the WAL, according to the
-    /// history of the segment's timeline.
+    /// Checks that the first page belongs to the timeline that `history` assigns to its position. `history` must be
+    /// that of the segment's timeline.
     ///
     /// # Errors
-    /// `Foreign` when the history is of another timeline, or the page.
+    /// `Foreign` if the history or the page belongs to another timeline.
     pub fn check_history(&self, segment: Segment, history: &TimelineHistory) -> Result<(), PgError> {
-        let differs = |field, found: TimelineId, expected: TimelineId| PgError::Foreign {
+        let mismatch = |field, found: TimelineId, expected: TimelineId| PgError::Foreign {
             what: segment.to_string(),
             field,
             found: found.to_string(),
             expected: expected.to_string(),
         };
         if history.timeline() != segment.timeline() {
-            return Err(differs(
+            return Err(mismatch(
                 "history's timeline",
                 history.timeline(),
                 segment.timeline(),
@@ -146,7 +146,7 @@ impl WalHeader {
         if self.timeline == expected {
             Ok(())
         } else {
-            Err(differs("first page's timeline", self.timeline, expected))
+            Err(mismatch("first page's timeline", self.timeline, expected))
         }
     }
 }
@@ -157,7 +157,7 @@ mod tests {
     use crate::segment::SegmentSize;
     use proptest::prelude::*;
 
-    /// The head of a segment that a server of each version archived; its name and size.
+    /// For each version: the header of a segment archived by a real server, the segment's name and its size.
     const GOLDEN: [(PgVersion, &[u8], &str, u64); 7] = [
         (
             PgVersion::V13,
@@ -207,7 +207,7 @@ mod tests {
         TimelineId::new(number).unwrap()
     }
 
-    /// The golden segment of 15, its length and its cluster.
+    /// Returns the header, segment, length and cluster of the golden file for version 15.
     fn one() -> (Vec<u8>, Segment, u64, Cluster) {
         let (version, head, name, len) = GOLDEN[2];
         let segment = Segment::parse(name, SegmentSize::new(len).unwrap()).unwrap();
@@ -290,7 +290,7 @@ mod tests {
         assert_eq!(header.check_history(on(3), &switched_inside), Ok(()));
         assert!(header.check_history(on(3), &switched_before).is_err());
         assert!(header.check_history(on(2), &switched_inside).is_err());
-        // A newer timeline than the name's can only be a mistake.
+        // A header timeline that is newer than the name's is always an error.
         head[4] = 2;
         assert_eq!(field_that_differs(&head, on(1), len, &cluster), "timeline");
         let header = WalHeader::decode(&head).unwrap();

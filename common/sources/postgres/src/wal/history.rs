@@ -1,7 +1,7 @@
-//! Timeline histories: which timeline wrote which part of the WAL on the way to a given one.
+//! Timeline histories, which record the timeline that wrote each part of the WAL leading to a given timeline.
 //!
-//! A promotion leaves its timeline at some position and begins another. The file `NNNNNNNN.history` of a timeline
-//! lists all that came before it, oldest first. Sources: the documentation, "Timelines", and files of real servers.
+//! A promotion ends its timeline at some position and starts a new one. A timeline's `NNNNNNNN.history` file lists all
+//! of its ancestors, oldest first. Sources: "Timelines" in the PostgreSQL documentation, and files from real servers.
 
 use crate::{
     error::{PgError, bounded, malformed, not_one},
@@ -13,44 +13,45 @@ use std::fmt::Write as _;
 
 const WHAT: &str = "a timeline history";
 
-/// A timeline that was left for another.
+/// One line of a history file: an ancestor timeline and its switch point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Branch {
     /// The timeline.
     pub timeline: TimelineId,
-    /// Where it was left: the first byte that it does not share with what came next.
+    /// The switch point: the first byte that this timeline does not share with its successor.
     pub left_at: Lsn,
-    /// Why, as the server says it, for people.
+    /// The server's reason for the switch, for display only.
     pub reason: String,
 }
 
-/// Where one timeline was left for another.
+/// A switch from one timeline to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Switch {
-    /// The timeline that wrote what comes before.
+    /// The timeline that wrote the WAL before the switch.
     pub left: TimelineId,
-    /// The timeline that goes on from there.
+    /// The timeline that continues after the switch.
     pub begun: TimelineId,
     /// The first byte that they do not share.
     pub at: Lsn,
 }
 
-/// A stretch of WAL that one timeline wrote.
+/// A contiguous range of WAL that one timeline wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leg {
     /// The timeline.
     pub timeline: TimelineId,
     /// Its first byte.
     pub from: Lsn,
-    /// Behind its last byte; none where it goes on as far as there is WAL.
+    /// The exclusive end, or `None` if the range extends to the end of the WAL.
     pub to: Option<Lsn>,
 }
 
-/// A timeline and all that came before it.
+/// A timeline and its ancestors.
 ///
-/// Positions where timelines were left need not rise: a server that recovers along timeline 2 but stops where it
-/// still replays timeline 1 writes 2 as the parent of its new timeline, left at a position before 2 began. Like the
-/// server, this takes the newest timeline that had begun at a position, so that 2 then has no part in it.
+/// Switch points need not increase. A server that recovers towards timeline 2 but stops while still replaying timeline
+/// 1 records 2 as the parent of its new timeline, with a switch point before the start of 2. Like the server, this type
+/// assigns each position to the newest timeline that had started by then, so timeline 2 contributes no WAL in that
+/// case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimelineHistory {
     timeline: TimelineId,
@@ -58,7 +59,7 @@ pub struct TimelineHistory {
 }
 
 impl TimelineHistory {
-    /// A timeline that nothing came before: the first one, which has no file.
+    /// The history of a timeline without ancestors, such as timeline 1, which has no history file.
     #[must_use]
     pub const fn root(timeline: TimelineId) -> Self {
         Self {
@@ -67,10 +68,10 @@ impl TimelineHistory {
         }
     }
 
-    /// Reads the history file of that timeline.
+    /// Parses the history file of `timeline`.
     ///
     /// # Errors
-    /// `TooLarge`, or `Malformed` for lines that no server writes, and for timelines that do not rise.
+    /// `TooLarge`, or `Malformed` for invalid lines and for timeline IDs that do not increase.
     pub fn parse(timeline: TimelineId, bytes: &[u8]) -> Result<Self, PgError> {
         bounded(WHAT, bytes.len(), PG_HISTORY_MAX)?;
         let mut history = Self::root(timeline);
@@ -83,21 +84,21 @@ impl TimelineHistory {
     }
 
     fn push(&mut self, branch: Branch) -> Result<(), PgError> {
-        let rises = self
+        let increases = self
             .branches
             .last()
             .is_none_or(|last| last.timeline < branch.timeline);
-        if !rises || branch.timeline >= self.timeline {
+        if !increases || branch.timeline >= self.timeline {
             return Err(malformed(WHAT, "its timelines do not increase up to its own"));
         }
         self.branches.push(branch);
         Ok(())
     }
 
-    /// The history of a timeline that leaves this one.
+    /// Returns the history of a new timeline that branches off this one at `left_at`.
     ///
     /// # Errors
-    /// `NotOne` when its number is not higher, `TooLarge`.
+    /// `NotOne` if the new timeline's ID is not higher or `left_at` is zero; `TooLarge`.
     pub fn branch_off(&self, timeline: TimelineId, left_at: Lsn, reason: &str) -> Result<Self, PgError> {
         if timeline <= self.timeline {
             let number = timeline.to_string();
@@ -118,7 +119,7 @@ impl TimelineHistory {
         branches.push(Branch {
             timeline: self.timeline,
             left_at,
-            // One line each.
+            // The reason must fit on one line.
             reason: reason.split_ascii_whitespace().collect::<Vec<_>>().join(" "),
         });
         let history = Self { timeline, branches };
@@ -126,7 +127,7 @@ impl TimelineHistory {
         Ok(history)
     }
 
-    /// The text of its file.
+    /// Formats the history as the text of a history file.
     #[must_use]
     pub fn render(&self) -> String {
         let mut text = String::new();
@@ -142,32 +143,32 @@ impl TimelineHistory {
         text
     }
 
-    /// The timeline whose history it is.
+    /// The timeline that this history belongs to.
     #[must_use]
     pub const fn timeline(&self) -> TimelineId {
         self.timeline
     }
 
-    /// What came before it, oldest first.
+    /// Its ancestors, oldest first.
     #[must_use]
     pub fn branches(&self) -> &[Branch] {
         &self.branches
     }
 
-    /// Whether `other` leads through a timeline of this number that began elsewhere. Two recoveries that know nothing of each
-    /// other take the same number.
+    /// Whether `other` contains a timeline with this one's ID but a different origin. That happens when two independent
+    /// PostgreSQL recoveries choose the same ID.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        let theirs = || {
+        let other_starts = || {
             other
                 .begins()
                 .skip_while(|(timeline, _)| *timeline != self.timeline)
         };
-        // A history without branches says nothing of where its timeline began.
-        !self.branches.is_empty() && theirs().count() > 1 && !theirs().eq(self.begins())
+        // A history without branches does not record where its timeline started.
+        !self.branches.is_empty() && other_starts().count() > 1 && !other_starts().eq(self.begins())
     }
 
-    /// All timelines, newest first, with where each began.
+    /// All timelines with their start positions, newest first.
     fn begins(&self) -> impl Iterator<Item = (TimelineId, Lsn)> {
         let older = self.branches.iter().rev();
         let timelines = std::iter::once(self.timeline).chain(older.clone().map(|branch| branch.timeline));
@@ -175,7 +176,7 @@ impl TimelineHistory {
         timelines.zip(begins)
     }
 
-    /// Where timelines were left on the way to this one, the newest first.
+    /// The switches that lead to this timeline, newest first.
     pub fn switches(&self) -> impl Iterator<Item = Switch> {
         self.begins().filter_map(|(begun, at)| {
             let left = self.timeline_at(at.checked_sub(1)?);
@@ -183,7 +184,7 @@ impl TimelineHistory {
         })
     }
 
-    /// The timeline that wrote the byte at `lsn`, on the way to this one.
+    /// The timeline that wrote the byte at `lsn` in this history.
     #[must_use]
     pub fn timeline_at(&self, lsn: Lsn) -> TimelineId {
         self.begins()
@@ -191,24 +192,24 @@ impl TimelineHistory {
             .map_or(self.timeline, |(timeline, _)| timeline)
     }
 
-    /// Whether the byte at `lsn`, written by `timeline`, is part of this history: what begins there can be recovered
-    /// along it.
+    /// Whether the byte at `lsn`, written by `timeline`, is part of this history. If so, a backup that starts there can
+    /// be recovered along it.
     #[must_use]
     pub fn holds(&self, timeline: TimelineId, lsn: Lsn) -> bool {
         self.timeline_at(lsn) == timeline
     }
 
-    /// Whether all that `timeline` wrote before `end` is part of this history: what ends there can be recovered
-    /// along it. The point where a timeline was left still belongs to both.
+    /// Whether everything that `timeline` wrote before `end` is part of this history. If so, a backup that ends there
+    /// can be recovered along it. A switch point belongs to both timelines.
     #[must_use]
     pub fn holds_until(&self, timeline: TimelineId, end: Lsn) -> bool {
         end.checked_sub(1).is_some_and(|last| self.holds(timeline, last))
     }
 
-    /// The stretches of WAL from a position to `to`, or as far as there is WAL, in the order of replay.
+    /// Splits the WAL from `from` to `to`, or to its end, into one leg per timeline, in replay order.
     ///
     /// # Errors
-    /// `NotInHistory` when the way to this timeline does not pass the start; `Refused` when `to` is before it.
+    /// `NotInHistory` if the start is not part of this history; `Refused` if `to` is before the start.
     pub fn legs(&self, timeline: TimelineId, from: Lsn, to: Option<Lsn>) -> Result<Vec<Leg>, PgError> {
         if !self.holds(timeline, from) {
             return Err(PgError::NotInHistory {
@@ -241,7 +242,7 @@ impl TimelineHistory {
         Ok(legs)
     }
 
-    /// Where the way to this timeline leaves that one; zero if it never is on it.
+    /// Returns where this history branches off `timeline`, or zero if it never included that timeline.
     fn left_at(&self, timeline: TimelineId) -> Lsn {
         let newer = self
             .branches
@@ -251,7 +252,7 @@ impl TimelineHistory {
     }
 }
 
-/// One line: timeline, position, reason.
+/// Parses one line: timeline, position and reason.
 fn branch(line: &[u8]) -> Result<Branch, PgError> {
     let is_space = |byte: &u8| byte.is_ascii_whitespace();
     let mut fields = line.splitn(2, is_space);
@@ -303,7 +304,7 @@ mod tests {
 
     #[test]
     fn one_number_for_timelines_that_began_apart_is_a_conflict() {
-        let of = |number, text: &str| {
+        let parse_history = |number, text: &str| {
             TimelineHistory::parse(TimelineId::new(number).unwrap(), text.as_bytes()).unwrap()
         };
         for (number, text, conflicts) in [
@@ -315,7 +316,7 @@ mod tests {
             (3, "1 0/18", false),
         ] {
             assert_eq!(
-                of(2, "1 0/10").conflicts_with(&of(number, text)),
+                parse_history(2, "1 0/10").conflicts_with(&parse_history(number, text)),
                 conflicts,
                 "{number} {text}"
             );
@@ -323,7 +324,7 @@ mod tests {
     }
 
     prop_compose! {
-        /// Any history, also one whose positions do not rise.
+        /// An arbitrary history, whose switch points need not increase.
         fn histories()(
             steps in proptest::collection::vec((1..5_u32, 1..1000_u64), 0..8), last in 1..5_u32,
         ) -> TimelineHistory {
@@ -373,7 +374,7 @@ mod tests {
 
     #[test]
     fn a_file_as_servers_write_it_is_read() {
-        // The server puts an empty line between what it copies and what it adds.
+        // The server writes an empty line between the copied lines and the one that it adds.
         let text = b"1\t0/3000150\tno recovery target specified\n\n# by hand\n   \n2\t0/5000000\tbefore 2026-11-27 10:00:00+00\n";
         let history = TimelineHistory::parse(timeline(3), text).unwrap();
         let [first, second] = history.branches() else {
@@ -460,7 +461,7 @@ mod tests {
 
     #[test]
     fn a_timeline_that_was_left_before_it_began_has_no_part() {
-        // Recovered along timeline 2, stopped at 50, where timeline 1 was still being replayed.
+        // Recovery targeted timeline 2 but stopped at 50, while it was still replaying timeline 1.
         let history = history(3, &[(1, 100), (2, 50)]);
         assert_eq!(
             history.legs(timeline(1), Lsn(10), None).unwrap(),

@@ -1,20 +1,21 @@
-//! Finds where a server was started with `wal_level = minimal`: no recovery from an earlier backup passes that record.
+//! Finds the WAL record of a server start with `wal_level = minimal`. Recovery from an earlier backup cannot pass that
+//! record.
 //!
 //! Source: `xl_parameter_change` in the server's headers.
 
 use crate::wal::records::{RecordKind, Records, u32_at};
 
-/// The record that a server writes when it starts with other settings.
+/// The record that a server writes when it starts with changed settings.
 const PARAMETER_CHANGE: RecordKind = RecordKind {
     manager: 0,
     info: 0x60,
 };
-/// Bytes of such a record that are kept: all of it.
+/// Number of bytes to capture from such a record, which covers all of it.
 const KEPT: usize = 128;
-/// Where its data has `wal_level`, behind five limits.
+/// Offset of `wal_level` in the record data, after five limit settings.
 const WAL_LEVEL_AT: usize = 20;
 
-/// Looks through the pages of a segment, one after the other.
+/// Scans the pages of a segment in order.
 #[derive(Debug, Default)]
 pub struct MinimalWalScan {
     records: Records,
@@ -22,15 +23,15 @@ pub struct MinimalWalScan {
 }
 
 impl MinimalWalScan {
-    /// Looks through the page at a position. False: no more pages are needed.
+    /// Scans the page at `position`. Returns `false` if no more pages are needed.
     pub fn page(&mut self, page: &[u8], position: u64) -> bool {
-        let kept = |kind| if kind == PARAMETER_CHANGE { KEPT } else { 0 };
+        let capture_len = |kind| if kind == PARAMETER_CHANGE { KEPT } else { 0 };
         let is_found = &mut self.is_found;
-        let goes_on = self.records.page(page, position, kept, |record| {
+        let has_more = self.records.page(page, position, capture_len, |record| {
             *is_found |= record.kind() == Some(PARAMETER_CHANGE)
                 && record.data().and_then(|data| u32_at(data, WAL_LEVEL_AT)) == Some(0);
         });
-        goes_on && !self.is_found
+        has_more && !self.is_found
     }
 
     /// Whether `wal_level` became minimal in these pages.

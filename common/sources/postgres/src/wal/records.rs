@@ -1,57 +1,57 @@
-//! Walks the records of WAL, page by page, and keeps the beginnings of those that somebody looks for.
+//! Parses WAL records page by page, and captures the first bytes of the records that the caller wants.
 //!
-//! Source: the page and record headers as `pg_waldump` reads them; the numbers of resource managers and records are the same in
-//! all known versions.
+//! Source: the page and record headers as `pg_waldump` reads them. Resource manager and record numbers are the same in
+//! all supported versions.
 
 use crate::version::PgVersion;
 
-/// Flag of a page: it begins with the rest of a record.
+/// Page flag: the page starts with the continuation of a record.
 const CONTINUES: u16 = 1;
-/// Flag of a page: its header is the long one, of a segment's first page.
+/// Page flag: the page has the long header of a segment's first page.
 const LONG: u16 = 2;
-/// Bytes of a page's header, and of the long one.
+/// Sizes of the short and long page headers in bytes.
 const PAGE_HEADER: usize = 24;
 pub(crate) const LONG_PAGE_HEADER: usize = 40;
-/// Bytes of a record's header.
+/// Size of a record header in bytes.
 const RECORD_HEADER: usize = 24;
-/// Where the header has the record's CRC-32C, which covers the rest of the record and then the header up to there.
+/// Offset of the CRC-32C in the record header. It covers the record body, followed by the header up to this offset.
 const CRC_AT: usize = 20;
-/// Kinds of a record's parts: its data with a short or a long length, and what may stand before it.
+/// Block IDs within a record: main data with a short or long length, and the blocks that may precede it.
 const DATA_SHORT: u8 = 255;
 const DATA_LONG: u8 = 254;
 const ORIGIN: u8 = 253;
 const TOP_XID: u8 = 252;
 
-/// Number of the resource manager of transactions.
+/// The ID of the transaction resource manager.
 pub(crate) const TRANSACTIONS: u8 = 1;
-/// Servers count microseconds from the year 2000.
+/// PostgreSQL's epoch, 2000-01-01, in microseconds since 1970.
 pub(crate) const EPOCH_2000: i64 = 946_684_800_000_000;
 
-/// What a record is, by its header.
+/// The type of a record, from its header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordKind {
-    /// Number of its resource manager.
+    /// The resource manager ID.
     pub(crate) manager: u8,
-    /// Which of that one's records it is, in the upper half of its flags.
+    /// The record type within the resource manager: the high four bits of the info byte.
     pub(crate) info: u8,
 }
 
-/// The beginning of a record.
+/// A record's position and first bytes.
 #[derive(Debug)]
 pub(crate) struct Record {
-    /// Where it begins.
+    /// The position at which the record starts.
     pub(crate) at: u64,
-    /// Behind its last byte that was seen, padding included.
+    /// The position after the last byte seen so far, including padding.
     pub(crate) end: u64,
     head: Vec<u8>,
-    /// Of what was seen behind the header; none where nobody asks.
+    /// The CRC of the body bytes seen so far, or `None` if checksums are not computed.
     crc: Option<u32>,
-    /// Bytes that are still to come.
+    /// Number of bytes not yet seen.
     left: usize,
 }
 
 impl Record {
-    /// What it is; none while not all of its header was seen.
+    /// Returns the record type, or `None` while the header is incomplete.
     pub(crate) fn kind(&self) -> Option<RecordKind> {
         let header = self.head.get(..RECORD_HEADER)?;
         Some(RecordKind {
@@ -60,28 +60,28 @@ impl Record {
         })
     }
 
-    /// Whether its checksum is right. False unless the walk computes checksums.
+    /// Whether the checksum is correct. Always `false` unless the parser computes checksums.
     pub(crate) fn is_intact(&self) -> bool {
         self.crc.is_some_and(|crc| has_crc(&self.head, crc))
     }
 
-    /// The transaction that wrote it.
+    /// Returns the ID of the transaction that wrote the record.
     pub(crate) fn xid(&self) -> Option<u32> {
         u32_at(&self.head, 4)
     }
 
-    /// Where the record before it begins (`xl_prev`).
+    /// Returns the start of the previous record (`xl_prev`).
     pub(crate) fn previous(&self) -> Option<u64> {
         previous(&self.head)
     }
 
-    /// The time at that offset of its data, in microseconds since 1970.
+    /// Reads the timestamp at `offset` in the main data, as microseconds since 1970.
     pub(crate) fn time_at(&self, offset: usize) -> Option<i64> {
         let bytes = self.data()?.get(offset..)?.first_chunk()?;
         Some(i64::from_le_bytes(*bytes).saturating_add(EPOCH_2000))
     }
 
-    /// Its own data, behind what says how long it is.
+    /// Returns the captured main data, without its length prefix.
     pub(crate) fn data(&self) -> Option<&[u8]> {
         let mut at = RECORD_HEADER;
         loop {
@@ -95,8 +95,8 @@ impl Record {
         }
     }
 
-    /// Takes bytes that follow, and keeps the header, and of what is looked for as much as that needs.
-    fn feed(&mut self, bytes: &[u8], kept: impl Fn(RecordKind) -> usize) {
+    /// Consumes more bytes of the record. Captures the header, and up to `capture_len` bytes in total.
+    fn feed(&mut self, bytes: &[u8], capture_len: impl Fn(RecordKind) -> usize) {
         if let Some(crc) = &mut self.crc
             && let Some(body) = bytes.get(RECORD_HEADER.saturating_sub(self.head.len())..)
         {
@@ -104,53 +104,53 @@ impl Record {
         }
         let mut rest = bytes;
         while !rest.is_empty() {
-            let wanted = self.kind().map_or(RECORD_HEADER, &kept);
-            let room = wanted.saturating_sub(self.head.len());
-            if room == 0 {
+            let wanted = self.kind().map_or(RECORD_HEADER, &capture_len);
+            let missing = wanted.saturating_sub(self.head.len());
+            if missing == 0 {
                 break;
             }
-            let (now, later) = rest.split_at(room.min(rest.len()));
-            self.head.extend_from_slice(now);
+            let (captured, later) = rest.split_at(missing.min(rest.len()));
+            self.head.extend_from_slice(captured);
             rest = later;
         }
         self.left = self.left.saturating_sub(bytes.len());
     }
 }
 
-/// The `xl_prev` of the record that these bytes begin with.
+/// Returns the `xl_prev` of the record at the start of `bytes`.
 pub(crate) fn previous(bytes: &[u8]) -> Option<u64> {
     bytes.get(8..)?.first_chunk().copied().map(u64::from_le_bytes)
 }
 
-/// Whether these bytes begin with a whole record whose checksum is right.
+/// Whether `bytes` starts with a complete record that has a correct checksum.
 pub(crate) fn begins_with_record(bytes: &[u8]) -> bool {
     let body = u32_at(bytes, 0).and_then(|len| bytes.get(RECORD_HEADER..len as usize));
     body.is_some_and(|body| has_crc(bytes, crc32c::crc32c(body)))
 }
 
-/// Whether these bytes, the rest of a page, begin with a record of the transaction manager. One that goes on in the next page cannot
-/// be checked, and counts.
+/// Whether `bytes`, the rest of a page, starts with a record of the transaction manager. A record that continues on the
+/// next page cannot be verified and counts as a match.
 pub(crate) fn may_end_transaction(bytes: &[u8]) -> bool {
-    let goes_on = u32_at(bytes, 0).is_some_and(|len| len as usize > bytes.len());
-    bytes.get(17..CRC_AT) == Some(&[TRANSACTIONS, 0, 0]) && (goes_on || begins_with_record(bytes))
+    let is_continued = u32_at(bytes, 0).is_some_and(|len| len as usize > bytes.len());
+    bytes.get(17..CRC_AT) == Some(&[TRANSACTIONS, 0, 0]) && (is_continued || begins_with_record(bytes))
 }
 
-fn has_crc(header: &[u8], of_body: u32) -> bool {
-    u32_at(header, CRC_AT).is_some_and(|crc| crc == crc32c::crc32c_append(of_body, &header[..CRC_AT]))
+fn has_crc(header: &[u8], body_crc: u32) -> bool {
+    u32_at(header, CRC_AT).is_some_and(|crc| crc == crc32c::crc32c_append(body_crc, &header[..CRC_AT]))
 }
 
-/// Goes through the pages of segments, one after the other.
+/// Parses the records of consecutive WAL pages.
 #[derive(Debug, Default)]
 pub(crate) struct Records {
-    /// One whose end was not seen yet.
+    /// A record that continues on the next page.
     pending: Option<Record>,
     computes_checksums: bool,
-    /// The buffer of the last record, for the next one.
+    /// The previous record's buffer, for reuse.
     spare: Vec<u8>,
 }
 
 impl Records {
-    /// A walk whose records know whether they are intact.
+    /// Creates a parser that also verifies record checksums.
     pub(crate) fn with_checksums() -> Self {
         Self {
             computes_checksums: true,
@@ -158,46 +158,46 @@ impl Records {
         }
     }
 
-    /// Goes through the page at a position. `kept` says how many of a record's first bytes are needed, `found` gets each that
-    /// ends there. False: no WAL follows in this segment.
+    /// Parses the page at `position`. `capture_len` returns how many leading bytes of a record are needed, and
+    /// `on_record` receives each record that ends in this page. Returns `false` if no WAL follows in this segment.
     pub(crate) fn page(
         &mut self,
         page: &[u8],
         position: u64,
-        kept: impl Fn(RecordKind) -> usize,
-        mut found: impl FnMut(&Record),
+        capture_len: impl Fn(RecordKind) -> usize,
+        mut on_record: impl FnMut(&Record),
     ) -> bool {
         let Some((header, continued)) = header(page, position) else {
             self.pending = None;
             return false;
         };
         let mut feed = |mut record: Record, at: usize, len: usize, spare: &mut Vec<u8>| {
-            record.feed(&page[at..at + len], &kept);
+            record.feed(&page[at..at + len], &capture_len);
             record.end = position.saturating_add((at + len.next_multiple_of(8)) as u64);
             if record.left > 0 {
                 return Some(record);
             }
-            found(&record);
+            on_record(&record);
             record.head.clear();
             *spare = record.head;
             None
         };
         let mut at = header;
-        // What was begun and does not go on was given up by the server too.
+        // If the pending record is not continued here, the server abandoned it too.
         let pending = self.pending.take();
         if let Some(len) = continued {
-            let here = len.min(page.len() - at);
+            let len_in_page = len.min(page.len() - at);
             if let Some(record) = pending.filter(|record| record.left == len) {
-                self.pending = feed(record, at, here, &mut self.spare);
+                self.pending = feed(record, at, len_in_page, &mut self.spare);
             }
-            at += here.next_multiple_of(8);
+            at += len_in_page.next_multiple_of(8);
         }
         while let Some(rest) = page.get(at..).filter(|rest| rest.len() >= 8) {
             let len = u32_at(rest, 0).unwrap_or(0) as usize;
             if len < RECORD_HEADER {
                 return false;
             }
-            let here = len.min(rest.len());
+            let len_in_page = len.min(rest.len());
             let record = Record {
                 at: position + at as u64,
                 end: 0,
@@ -205,19 +205,20 @@ impl Records {
                 crc: self.computes_checksums.then_some(0),
                 left: len,
             };
-            self.pending = feed(record, at, here, &mut self.spare);
-            at += here.next_multiple_of(8);
+            self.pending = feed(record, at, len_in_page, &mut self.spare);
+            at += len_in_page.next_multiple_of(8);
         }
         true
     }
 }
 
-/// The length of a page's header, and how much of it continues a record; none for what is no page of that position.
+/// Returns the header length and, if the page continues a record, that record's remaining length. Returns `None` unless
+/// this is a valid page for `position`.
 fn header(page: &[u8], position: u64) -> Option<(usize, Option<usize>)> {
     let flags = u16_at(page, 2)?;
     let _: PgVersion = PgVersion::from_wal_magic(u16_at(page, 0)?).ok()?;
     let at = page.get(8..16)?.first_chunk().copied().map(u64::from_le_bytes)?;
-    // A server takes old segments for new ones: what was written before lies behind the end.
+    // PostgreSQL recycles segments, so pages after the end of the WAL carry old positions.
     if at != position {
         return None;
     }
@@ -230,7 +231,7 @@ fn header(page: &[u8], position: u64) -> Option<(usize, Option<usize>)> {
     (page.len() > len).then_some((len, (flags & CONTINUES != 0).then_some(continued)))
 }
 
-/// The timeline that began a page; none for what is no page of that position.
+/// Returns the timeline in a page header, or `None` unless this is a valid page for `position`.
 pub(crate) fn timeline_of(page: &[u8], position: u64) -> Option<u32> {
     header(page, position).and_then(|_| u32_at(page, 4))
 }
@@ -239,12 +240,12 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     bytes.get(at..)?.first_chunk().copied().map(u16::from_le_bytes)
 }
 
-/// Four bytes as a number.
+/// Reads a little-endian `u32` at offset `at`.
 pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().copied().map(u32::from_le_bytes)
 }
 
-/// WAL as a server of version 15 writes it.
+/// Builds test WAL in the format of PostgreSQL 15.
 #[cfg(test)]
 pub(crate) mod made {
     use super::*;
@@ -268,35 +269,35 @@ pub(crate) mod made {
         bytes
     }
 
-    /// Pages with these records.
+    /// Lays out `records` in pages.
     pub(crate) fn pages(records: &[Vec<u8>]) -> Vec<Vec<u8>> {
         let mut pages: Vec<Vec<u8>> = Vec::new();
-        let begin = |pages: &mut Vec<Vec<u8>>, left: usize| {
+        let start_page = |pages: &mut Vec<Vec<u8>>, remaining: usize| {
             if let Some(last) = pages.last_mut() {
                 last.resize(PAGE, 0);
             }
             let first = pages.is_empty();
             let mut page = vec![0; if first { LONG_PAGE_HEADER } else { PAGE_HEADER }];
             page[..2].copy_from_slice(&0xD110_u16.to_le_bytes());
-            let flags = u16::from(first) * LONG + u16::from(left > 0) * CONTINUES;
+            let flags = u16::from(first) * LONG + u16::from(remaining > 0) * CONTINUES;
             page[2..4].copy_from_slice(&flags.to_le_bytes());
             let position = START + (pages.len() * PAGE) as u64;
             page[8..16].copy_from_slice(&position.to_le_bytes());
-            page[16..20].copy_from_slice(&(left as u32).to_le_bytes());
+            page[16..20].copy_from_slice(&(remaining as u32).to_le_bytes());
             pages.push(page);
         };
-        begin(&mut pages, 0);
+        start_page(&mut pages, 0);
         for record in records {
             let mut rest = &record[..];
             while !rest.is_empty() {
-                let room = PAGE - pages.last().unwrap().len();
-                if room == 0 {
-                    let left = if rest.len() == record.len() { 0 } else { rest.len() };
-                    begin(&mut pages, left);
+                let free = PAGE - pages.last().unwrap().len();
+                if free == 0 {
+                    let remaining = if rest.len() == record.len() { 0 } else { rest.len() };
+                    start_page(&mut pages, remaining);
                     continue;
                 }
-                let (now, later) = rest.split_at(room.min(rest.len()));
-                pages.last_mut().unwrap().extend(now);
+                let (chunk, later) = rest.split_at(free.min(rest.len()));
+                pages.last_mut().unwrap().extend(chunk);
                 rest = later;
             }
             let len = pages.last().unwrap().len().next_multiple_of(8);

@@ -1,8 +1,8 @@
-//! What a stretch of WAL holds that matters before it is replayed: damage, tablespaces, raised limits, its first and last commit.
+//! Scans WAL before replay for corruption, new tablespaces, raised limits, and the first and last commit.
 //!
-//! A server that replays the making of a tablespace makes and fills the directory that stands in the record, whatever lies
-//! there. On the host that the WAL comes from that is the directory of the origin itself. So whoever replays WAL beside its
-//! origin looks for such records first.
+//! When a server replays `CREATE TABLESPACE`, it creates and fills the directory named in the record, whatever that
+//! directory contains. On the host that produced the WAL, this is the original server's own directory. A caller that
+//! replays WAL on that host must therefore look for such records first.
 
 use crate::{
     control_file::StandbyLimits,
@@ -17,42 +17,43 @@ use crate::{
 use holdfast_core::UnixMillis;
 use std::io::{self, Write};
 
-/// The record that a server writes when it starts with other limits (`xl_parameter_change`).
+/// The record that a server writes when it starts with changed limits (`xl_parameter_change`).
 const PARAMETER_CHANGE: RecordKind = RecordKind {
     manager: 0,
     info: 0x60,
 };
-/// Records that commit a transaction, or a prepared one.
+/// Record types that commit an ordinary or a prepared transaction.
 const COMMITS: [u8; 2] = [0x00, 0x30];
-/// Bytes of those records that are kept.
+/// Number of bytes to capture from commit and parameter change records.
 const KEPT_SHORT: usize = 64;
-/// The record that makes a tablespace.
+/// The record that creates a tablespace.
 const CREATE: RecordKind = RecordKind { manager: 5, info: 0 };
-/// Bytes of such a record that are kept: a path has at most 1024.
+/// Number of bytes to capture from such a record. A path has at most 1024.
 const KEPT: usize = 2048;
 
-/// A tablespace that the WAL makes.
+/// A tablespace that the WAL creates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MadeTablespace {
-    /// Its OID.
+    /// The tablespace's OID.
     pub oid: u32,
-    /// Where it makes it; empty for one within the data directory. None: the record could not be read.
+    /// The location, which is empty for a tablespace inside the data directory. `None` if the record could not be
+    /// parsed.
     pub location: Option<Vec<u8>>,
 }
 
 /// A committed transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Commit {
-    /// Where its record begins.
+    /// The start of the commit record.
     pub lsn: Lsn,
-    /// When, by its server's clock.
+    /// The commit time, by the server's clock.
     pub at: UnixMillis,
 }
 
-/// Looks through segments, one after the other, each of which is written to it.
+/// Scans consecutive segments, whose bytes are passed in through `Write`.
 #[derive(Debug, Default)]
 pub struct WalSurvey {
-    /// Records that begin before, or behind, are not replayed.
+    /// Records that start before `from` or after `until` are not replayed.
     from: u64,
     until: Option<Lsn>,
     pages: Pages,
@@ -60,7 +61,7 @@ pub struct WalSurvey {
     /// The records of this segment have ended.
     has_ended: bool,
     check: Option<WalCheck>,
-    /// Where the last record begins that was seen.
+    /// The start of the last record seen.
     previous: Option<u64>,
     is_chained: Option<bool>,
     tablespaces: Vec<MadeTablespace>,
@@ -70,7 +71,7 @@ pub struct WalSurvey {
 }
 
 impl WalSurvey {
-    /// Of what is replayed from that position on: where a recovery begins, most often in the middle of a segment.
+    /// Creates a survey of the WAL from `position`, where recovery starts. This is usually in the middle of a segment.
     #[must_use]
     pub fn replayed_from(position: Lsn) -> Self {
         Self {
@@ -79,13 +80,14 @@ impl WalSurvey {
         }
     }
 
-    /// The same, without records that begin behind a position.
+    /// Ignores records that start after `until`.
     #[must_use]
     pub fn until(self, until: Option<Lsn>) -> Self {
         Self { until, ..self }
     }
 
-    /// The same, checking that replay gets past the last record that begins at or before a position; none: past all.
+    /// Also checks that replay gets past the last record that starts at or before `until`, or past all records if it is
+    /// `None`.
     #[must_use]
     pub fn checking(self, until: Option<Lsn>) -> Self {
         Self {
@@ -95,13 +97,13 @@ impl WalSurvey {
         }
     }
 
-    /// Where replay would end early, if that is checked.
+    /// Returns where replay would end early, if checking is enabled.
     #[must_use]
     pub fn wal_break(&self) -> Option<WalBreak> {
         self.check.as_ref()?.found()
     }
 
-    /// Goes on with another segment.
+    /// Starts the next segment.
     pub fn begin(&mut self, segment: Segment) {
         self.pages = Pages::of(segment);
         self.has_ended = false;
@@ -116,13 +118,13 @@ impl WalSurvey {
         self.pages.is_over()
     }
 
-    /// The tablespaces that it makes.
+    /// Returns the tablespaces that the WAL creates.
     #[must_use]
     pub fn tablespaces(&self) -> &[MadeTablespace] {
         &self.tablespaces
     }
 
-    /// The highest limits with which the server was restarted; none if it never changed them.
+    /// Returns the highest limits with which the server was restarted, or `None` if they never changed.
     #[must_use]
     pub fn limits(&self) -> Option<StandbyLimits> {
         self.limits
@@ -134,21 +136,21 @@ impl WalSurvey {
         self.commits
     }
 
-    /// The last commit that names the record before it as its predecessor, which leftovers in a recycled segment do not.
+    /// Returns the last commit that points to the preceding record. Leftovers in a recycled segment do not.
     #[must_use]
     pub fn last_chained_commit(&self) -> Option<Lsn> {
         self.last_chained_commit
     }
 
-    /// Whether the first replayed record names the record before it as its predecessor.
+    /// Whether the first replayed record points to the preceding record.
     #[must_use]
     pub fn is_chained(&self) -> bool {
         self.is_chained == Some(true)
     }
 
-    /// False: no WAL follows in this segment.
+    /// Scans one page. Returns `false` if no WAL follows in this segment.
     fn page(&mut self, page: &[u8], position: u64) -> bool {
-        let kept = |kind| match kind {
+        let capture_len = |kind| match kind {
             CREATE => KEPT,
             kind if kind == PARAMETER_CHANGE || is_commit(kind) => KEPT_SHORT,
             _ => 0,
@@ -158,13 +160,14 @@ impl WalSurvey {
             return true;
         }
         let mut records = std::mem::take(&mut self.records);
-        let goes_on = !self.has_ended && records.page(page, position, kept, |record| self.record(record));
+        let has_more =
+            !self.has_ended && records.page(page, position, capture_len, |record| self.record(record));
         self.records = records;
-        self.has_ended = !goes_on;
+        self.has_ended = !has_more;
         self.check
             .as_mut()
-            .is_some_and(|check| check.page(page, position, goes_on))
-            || goes_on
+            .is_some_and(|check| check.page(page, position, has_more))
+            || has_more
     }
 
     fn record(&mut self, record: &Record) {
@@ -206,7 +209,7 @@ impl WalSurvey {
     }
 }
 
-/// Never fails: in what is no WAL there is nothing to find.
+/// Writes never fail. Data that is not WAL yields no results.
 impl Write for WalSurvey {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut pages = std::mem::take(&mut self.pages);
@@ -343,7 +346,7 @@ mod tests {
     fn what_lies_behind_the_end_of_the_wal_is_not_read() {
         let mut all = pages(&[record(10, 0, &vec![1; 9000]), create(1, "/srv/a")]);
         assert_eq!(scan(&all), [made(1, "/srv/a")]);
-        // The second page is what an older segment left.
+        // Make the second page look like a leftover from a recycled segment.
         all[1][8] ^= 1;
         assert_eq!(scan(&all), []);
         let zeros = pages(&[record(0, 0x40, b"")]);

@@ -1,4 +1,4 @@
-//! Recognises a segment that its primary had not finished: it is neither full nor ended by a switch record.
+//! Detects a segment that its primary had not finished: one that is neither full nor ended by a switch record.
 
 use crate::{
     segment::Segment,
@@ -12,7 +12,8 @@ const SWITCH: RecordKind = RecordKind {
     info: 0x40,
 };
 
-/// Whether a segment's WAL ends before the segment does. `read` fills a page from an offset; about a dozen are read.
+/// Whether a segment's WAL ends before the segment does. `read` fills a page from an offset, and is called about a
+/// dozen times.
 ///
 /// # Errors
 /// Those of `read`.
@@ -23,7 +24,7 @@ pub fn is_unfinished<E>(
     let (page_len, start) = (PAGE_LEN as u64, segment.start().0);
     let pages = u64::from(segment.size().bytes()) / page_len;
     let mut page = vec![0; PAGE_LEN];
-    // Written pages form a prefix. The rest are zeros, or have the positions of the file's previous use.
+    // Written pages form a prefix. The rest are zeros, or carry positions from before the file was recycled.
     let (mut written, mut unwritten) = (0, pages);
     while written + 1 < unwritten {
         let middle = written + (unwritten - written) / 2;
@@ -71,13 +72,13 @@ mod tests {
 
     #[test]
     fn only_a_switch_or_a_full_last_page_finishes_a_segment() {
-        let some = |count| vec![record(10, 0, &[7; 1000]); count];
+        let filler = |count| vec![record(10, 0, &[7; 1000]); count];
         for count in [1, 8, 500] {
-            let mut records = some(count);
+            let mut records = filler(count);
             assert!(judge(&records), "{count}");
             records.push(record(0, 0x40, &[]));
             assert!(!judge(&records), "{count}");
         }
-        assert!(!judge(&some(1100)));
+        assert!(!judge(&filler(1100)));
     }
 }

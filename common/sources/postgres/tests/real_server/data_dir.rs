@@ -1,4 +1,4 @@
-//! Walks a data directory by the rules of `Layout`: what a backup would keep, and where the pages are.
+//! Walks a data directory by the rules of `Layout`, to list the files that a backup includes and to verify their pages.
 
 use holdfast_postgres::{
     ControlFile, EntryKind, Layout, PAGE_LEN, PageCheck, PgVersion, Place, RelationFile, Treatment,
@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Path from the top, and what to do with it; nothing that is left out.
+/// The treatment of each included entry, by relative path.
 pub type Kept = BTreeMap<PathBuf, Treatment>;
 
 pub fn layout() -> Layout {
@@ -22,27 +22,27 @@ pub fn control_file(data: &Path) -> ControlFile {
     ControlFile::decode(&fs::read(data.join("global/pg_control")).unwrap()).unwrap()
 }
 
-/// What is kept of a place.
+/// Lists the entries below `top` that a backup includes.
 pub fn kept(top: &Path, place: Place) -> Kept {
-    let mut kept = Kept::new();
-    walk(top, place, Path::new(""), &mut kept);
-    kept
+    let mut included = Kept::new();
+    walk(top, place, Path::new(""), &mut included);
+    included
 }
 
-fn walk(top: &Path, place: Place, below: &Path, kept: &mut Kept) {
+fn walk(top: &Path, place: Place, relative: &Path, included: &mut Kept) {
     let layout = layout();
-    let names: Vec<_> = fs::read_dir(top.join(below))
+    let names: Vec<_> = fs::read_dir(top.join(relative))
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
         .collect();
     let mut unlogged = UnloggedRelations::default();
-    if layout.holds_relations(place, below.as_os_str().as_bytes()) {
+    if layout.holds_relations(place, relative.as_os_str().as_bytes()) {
         for name in &names {
             unlogged.see(name.as_bytes()).unwrap();
         }
     }
     for name in names {
-        let path = below.join(&name);
+        let path = relative.join(&name);
         let file_type = fs::symlink_metadata(top.join(&path)).unwrap().file_type();
         let kind = if file_type.is_dir() {
             EntryKind::Directory
@@ -57,22 +57,22 @@ fn walk(top: &Path, place: Place, below: &Path, kept: &mut Kept) {
         if treatment == Treatment::Omit || unlogged.omits(name.as_bytes()) {
             continue;
         }
-        kept.insert(path.clone(), treatment);
+        included.insert(path.clone(), treatment);
         if treatment == Treatment::Keep && kind == EntryKind::Directory {
-            walk(top, place, &path, kept);
+            walk(top, place, &path, included);
         }
     }
 }
 
-/// All files below, whatever they are, links to directories followed.
+/// Lists all entries below `top`, following links to directories.
 pub fn everything(top: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut open = vec![PathBuf::new()];
-    while let Some(below) = open.pop() {
-        for entry in fs::read_dir(top.join(&below)).unwrap() {
-            let path = below.join(entry.unwrap().file_name());
+    let mut pending = vec![PathBuf::new()];
+    while let Some(relative) = pending.pop() {
+        for entry in fs::read_dir(top.join(&relative)).unwrap() {
+            let path = relative.join(entry.unwrap().file_name());
             if fs::metadata(top.join(&path)).unwrap().is_dir() {
-                open.push(path.clone());
+                pending.push(path.clone());
             }
             found.push(path);
         }
@@ -81,7 +81,7 @@ pub fn everything(top: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// How many files with pages and how many pages there are, and which are bad: `path block`.
+/// The number of relation files and pages, and the path and block number of each bad page.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Pages {
     pub files: u64,
@@ -89,7 +89,7 @@ pub struct Pages {
     pub bad: Vec<(PathBuf, u32)>,
 }
 
-/// Checks all pages of a cluster that stands still, tablespaces too.
+/// Verifies all pages of a stopped cluster, including its tablespaces.
 pub fn check_pages(data: &Path) -> Pages {
     let control = control_file(data);
     let check = PageCheck::new(&control).unwrap();
@@ -108,7 +108,7 @@ pub fn check_pages(data: &Path) -> Pages {
     pages
 }
 
-/// The relation of a file, by its path in the data directory or, through a link in `pg_tblspc`, in a tablespace.
+/// Parses a relation file path in the data directory or, through a link in `pg_tblspc`, in a tablespace.
 fn relation_at(path: &Path) -> Option<RelationFile> {
     let mut names = path.components();
     let (place, path) = if path.starts_with("pg_tblspc") {

@@ -1,6 +1,7 @@
-//! What this crate says of a cluster, held against a real server and its own tools: PostgreSQL 15 as Debian ships it.
+//! Compares this crate's results with a real server and its tools: PostgreSQL 15 as packaged by Debian.
 //!
-//! Each test makes a cluster of its own in a temporary directory. As root, servers run as the user `postgres`.
+//! Each test creates its own cluster in a temporary directory. If the tests run as root, the servers run as the user
+//! `postgres`.
 
 #![allow(
     clippy::unwrap_used,
@@ -22,11 +23,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A name of a directory that its map must escape.
+/// A directory name that must be escaped in `tablespace_map`.
 const ODD_NAME: &str = "fast \\disk\nof two lines";
 
-/// Relations of all sorts, in the default place and in two tablespaces, one of them within the data directory.
-/// Returns the other's location.
+/// Creates relations of all kinds in the default tablespace and two others, one of which is inside the data directory.
+/// Returns the location of the external one.
 fn fill(session: &mut Session, directory: &Path) -> PathBuf {
     let location = subdirectory(directory, ODD_NAME);
     session.run(&format!(
@@ -35,10 +36,10 @@ fn fill(session: &mut Session, directory: &Path) -> PathBuf {
     ));
     session.run("SET allow_in_place_tablespaces = on");
     session.run("CREATE TABLESPACE inside LOCATION ''");
-    for (number, place) in ["pg_default", "outside", "inside"].into_iter().enumerate() {
+    for (number, tablespace) in ["pg_default", "outside", "inside"].into_iter().enumerate() {
         session.run(&format!(
-            "CREATE TABLE kept_{number} (id int PRIMARY KEY USING INDEX TABLESPACE {place}, text text) TABLESPACE {place};
-             CREATE UNLOGGED TABLE reset_{number} (id int PRIMARY KEY USING INDEX TABLESPACE {place}, text text) TABLESPACE {place};
+            "CREATE TABLE kept_{number} (id int PRIMARY KEY USING INDEX TABLESPACE {tablespace}, text text) TABLESPACE {tablespace};
+             CREATE UNLOGGED TABLE reset_{number} (id int PRIMARY KEY USING INDEX TABLESPACE {tablespace}, text text) TABLESPACE {tablespace};
              INSERT INTO kept_{number} SELECT n, repeat('x', 100) FROM generate_series(1, 5000) n;
              INSERT INTO reset_{number} SELECT n, repeat('x', 100) FROM generate_series(1, 5000) n;"
         ));
@@ -65,8 +66,8 @@ fn the_control_file_says_what_pg_controldata_says() {
                 .run("CREATE TABLE t (id int); CHECKPOINT; SELECT pg_switch_wal(); CHECKPOINT;");
         }
         let control = control_file(&server.data);
-        let said = said_by(program("pg_controldata").arg(&server.data).env("TZ", "UTC"));
-        let said: BTreeMap<&str, &str> = said
+        let output = said_by(program("pg_controldata").arg(&server.data).env("TZ", "UTC"));
+        let output: BTreeMap<&str, &str> = output
             .lines()
             .filter_map(|line| line.split_once(':'))
             .map(|(key, value)| (key, value.trim()))
@@ -75,10 +76,10 @@ fn the_control_file_says_what_pg_controldata_says() {
             let time = jiff::Timestamp::from_second(unix_secs).unwrap();
             time.strftime("%a %b %e %H:%M:%S %Y").to_string()
         };
-        let on = |flag| if flag { "on" } else { "off" }.to_owned();
+        let on_off = |flag| if flag { "on" } else { "off" }.to_owned();
         let size = control.wal_segment_size;
         let redo_file = size.segment_at(control.checkpoint.timeline, control.checkpoint.redo);
-        for (key, ours) in [
+        for (key, decoded) in [
             (
                 "pg_control version number",
                 control.version.control_version().to_string(),
@@ -106,7 +107,7 @@ fn the_control_file_says_what_pg_controldata_says() {
             ),
             (
                 "Latest checkpoint's full_page_writes",
-                on(control.checkpoint.full_page_writes),
+                on_off(control.checkpoint.full_page_writes),
             ),
             (
                 "Latest checkpoint's NextXID",
@@ -140,7 +141,7 @@ fn the_control_file_says_what_pg_controldata_says() {
                 "wal_level setting",
                 format!("{:?}", control.wal_level).to_lowercase(),
             ),
-            ("wal_log_hints setting", on(control.wal_log_hints)),
+            ("wal_log_hints setting", on_off(control.wal_log_hints)),
             (
                 "max_connections setting",
                 control.limits.max_connections.to_string(),
@@ -163,7 +164,7 @@ fn the_control_file_says_what_pg_controldata_says() {
             ),
             (
                 "track_commit_timestamp setting",
-                on(control.track_commit_timestamp),
+                on_off(control.track_commit_timestamp),
             ),
             ("Database block size", control.block_len.to_string()),
             (
@@ -177,7 +178,7 @@ fn the_control_file_says_what_pg_controldata_says() {
                 u8::from(control.data_checksums).to_string(),
             ),
         ] {
-            assert_eq!(said.get(key), Some(&ours.as_str()), "{key}");
+            assert_eq!(output.get(key), Some(&decoded.as_str()), "{key}");
         }
         if is_running {
             assert_eq!(
@@ -202,15 +203,15 @@ fn every_page_passes_and_a_flipped_byte_is_found_where_it_is() {
 
     let found = check_pages(&server.data);
     assert_eq!(found.bad, []);
-    let said = said_by(program("pg_checksums").args(["--check", "-D"]).arg(&server.data));
+    let report = said_by(program("pg_checksums").args(["--check", "-D"]).arg(&server.data));
     let counted = |key: &str| -> u64 {
-        let line = said.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+        let line = report.lines().find_map(|line| line.strip_prefix(key)).unwrap();
         line.trim().parse().unwrap()
     };
     assert_eq!(
         (found.files, found.pages),
         (counted("Files scanned:"), counted("Blocks scanned:")),
-        "{said}"
+        "{report}"
     );
 
     let mut expected = Vec::new();
@@ -235,23 +236,23 @@ fn every_page_passes_and_a_flipped_byte_is_found_where_it_is() {
             .starts_with(location)
     );
     assert_eq!(check_pages(&server.data).bad, expected);
-    // The server's own tool sees the same ones.
+    // `pg_checksums` finds the same number of bad pages.
     let output = program("pg_checksums")
         .args(["--check", "-D"])
         .arg(&server.data)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
+    let report = String::from_utf8_lossy(&output.stdout);
     assert!(
-        !output.status.success() && said.contains("Bad checksums:  4"),
-        "{said}"
+        !output.status.success() && report.contains("Bad checksums:  4"),
+        "{report}"
     );
 }
 
-/// Paths of what `pg_basebackup` wrote.
+/// Runs `pg_basebackup` and returns the paths that it wrote for the data directory and for the tablespace.
 fn base_backup(server: &Server, directory: &Path, location: &Path) -> (BTreeSet<PathBuf>, BTreeSet<PathBuf>) {
-    let (copy, space) = (directory.join("copy"), directory.join("copied space"));
-    let mapping = format!("{}={}", location.display(), space.display());
+    let (copy, tablespace_copy) = (directory.join("copy"), directory.join("copied space"));
+    let mapping = format!("{}={}", location.display(), tablespace_copy.display());
     said_by(
         server
             .client("pg_basebackup")
@@ -269,7 +270,7 @@ fn base_backup(server: &Server, directory: &Path, location: &Path) -> (BTreeSet<
             .arg(&copy),
     );
     let data = everything(&copy).into_iter();
-    // Through its link the tablespace shows up in the data directory as well.
+    // Through its link, the tablespace also appears in the data directory.
     let link = fs::read_dir(copy.join("pg_tblspc")).unwrap().find_map(|entry| {
         let entry = entry.unwrap();
         entry
@@ -282,11 +283,11 @@ fn base_backup(server: &Server, directory: &Path, location: &Path) -> (BTreeSet<
     let data = data
         .filter(|path| *path == link || !path.starts_with(&link))
         .collect();
-    (data, everything(&space).into_iter().collect())
+    (data, everything(&tablespace_copy).into_iter().collect())
 }
 
-fn paths(kept: data_dir::Kept) -> BTreeSet<PathBuf> {
-    kept.into_keys().collect()
+fn paths(entries: data_dir::Kept) -> BTreeSet<PathBuf> {
+    entries.into_keys().collect()
 }
 
 #[test]
@@ -296,7 +297,7 @@ fn the_layout_keeps_and_omits_what_pg_basebackup_does() {
     server.start();
     let mut session = server.session();
     let location = fill(&mut session, directory.path());
-    // Temporary relations, and temporary files of a sort that is not over.
+    // Create temporary relations, and temporary files of an unfinished sort.
     session.run("CREATE TEMP TABLE gone_0 AS SELECT n FROM generate_series(1, 5000) n");
     session.run("CREATE TEMP TABLE gone_1 TABLESPACE outside AS SELECT n FROM generate_series(1, 5000) n");
     session.run("SET work_mem = '64kB'; SET temp_tablespaces = pg_default, outside;");
@@ -324,31 +325,31 @@ fn the_layout_keeps_and_omits_what_pg_basebackup_does() {
     let other_version = subdirectory(&location, "PG_14_202107181/5");
     fs::write(other_version.join("16384"), "").unwrap();
 
-    let (data, space) = base_backup(&server, directory.path(), &location);
-    let ours = kept(&server.data, Place::DataDirectory);
-    let tablespaces = ours
+    let (data, tablespace_paths) = base_backup(&server, directory.path(), &location);
+    let included = kept(&server.data, Place::DataDirectory);
+    let tablespaces = included
         .values()
         .filter(|treatment| matches!(treatment, Treatment::Tablespace(_)))
         .count();
     assert_eq!(tablespaces, 1);
     assert_eq!(
-        ours.get(Path::new("global/pg_control")),
+        included.get(Path::new("global/pg_control")),
         Some(&Treatment::KeepLast)
     );
-    let ours = paths(ours);
-    let only_theirs: Vec<_> = data
-        .difference(&ours)
+    let included = paths(included);
+    let only_in_basebackup: Vec<_> = data
+        .difference(&included)
         .map(|path| path.to_str().unwrap())
         .collect();
-    let only_ours: Vec<_> = ours.difference(&data).collect();
-    // The first is of that backup itself; servers make the other when they start.
-    assert_eq!(only_theirs, ["backup_label", "pg_wal/archive_status"]);
-    assert_eq!(only_ours, [] as [&PathBuf; 0]);
-    assert_eq!(paths(kept(&location, Place::Tablespace)), space);
+    let only_in_layout: Vec<_> = included.difference(&data).collect();
+    // `backup_label` belongs to that backup, and the server recreates `archive_status` at startup.
+    assert_eq!(only_in_basebackup, ["backup_label", "pg_wal/archive_status"]);
+    assert_eq!(only_in_layout, [] as [&PathBuf; 0]);
+    assert_eq!(paths(kept(&location, Place::Tablespace)), tablespace_paths);
 
-    // What the comparison is about was really there.
+    // Make sure that the files under test really existed.
     let all = everything(&server.data);
-    let is_there = |part: &str| all.iter().any(|path| path.to_string_lossy().contains(part));
+    let exists = |part: &str| all.iter().any(|path| path.to_string_lossy().contains(part));
     for part in [
         "base/5/t",
         "base/5/pg_internal.init",
@@ -356,7 +357,7 @@ fn the_layout_keeps_and_omits_what_pg_basebackup_does() {
         "pg_wal/0",
         "_init",
     ] {
-        assert!(is_there(part), "{part}");
+        assert!(exists(part), "{part}");
     }
     let temporary = all
         .iter()
@@ -364,7 +365,7 @@ fn the_layout_keeps_and_omits_what_pg_basebackup_does() {
         .count();
     assert!(temporary >= 2, "{all:?}");
     let is_unlogged = |path: &&PathBuf| path.to_string_lossy().ends_with("_init");
-    // A table and its index in three places, and the tables' parts for large values with theirs.
+    // In each of three tablespaces: a table, its index, its TOAST table and the TOAST index.
     assert_eq!(all.iter().filter(is_unlogged).count(), 12);
     for path in omitted.iter().take(5) {
         fs::remove_file(server.data.join(path)).unwrap();

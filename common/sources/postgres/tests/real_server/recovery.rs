@@ -1,4 +1,5 @@
-//! All of it together: a backup by these rules, archived WAL, and a server that recovers from both to a named point.
+//! End-to-end test: takes a backup by this crate's rules, archives WAL, and recovers a server from both to a restore
+//! point.
 
 use crate::{
     data_dir::{Kept, check_pages, kept},
@@ -32,17 +33,17 @@ pub fn unhex(digits: &str) -> Vec<u8> {
 /// A value that needs every kind of quoting.
 const ODD_VALUE: &str = "it's \"50%\" \\ \\n #x = ";
 
-/// Copies what is kept. What is to be taken last is.
-fn copy(from: &Path, to: &Path, kept: &Kept) {
+/// Copies the included entries, with the `KeepLast` entries at the end.
+fn copy(from: &Path, to: &Path, entries: &Kept) {
     let mut last = Vec::new();
-    for (path, treatment) in kept {
+    for (path, treatment) in entries {
         let (source, target) = (from.join(path), to.join(path));
         match treatment {
             Treatment::KeepEmpty => fs::create_dir(target).unwrap(),
             Treatment::Keep if source.is_dir() => fs::create_dir(target).unwrap(),
             Treatment::Keep => drop(fs::copy(source, target).unwrap()),
             Treatment::KeepLast => last.push((source, target)),
-            // Made anew for another location.
+            // Tablespace links are recreated later for a new location.
             Treatment::Tablespace(_) | Treatment::Omit => {}
         }
     }
@@ -51,8 +52,8 @@ fn copy(from: &Path, to: &Path, kept: &Kept) {
     }
 }
 
-/// A program at a path that needs quoting for the shell and for the server, which copies its first argument to the
-/// second in a directory that it is given, or from there.
+/// Writes a shell script to a path that needs quoting for both the shell and the server. The tests use it to copy WAL
+/// to and from the archive.
 fn copier(directory: &Path, name: &str, script: &str) -> PathBuf {
     let path = subdirectory(directory, "100% it's \"odd\" $HOME").join(name);
     fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
@@ -60,7 +61,7 @@ fn copier(directory: &Path, name: &str, script: &str) -> PathBuf {
     path
 }
 
-/// Where a recovery to a target would end in what is archived.
+/// Returns the position in the archived WAL at which recovery to `target` would stop.
 fn end_in(archive: &Path, size: SegmentSize, target: &RecoveryTarget) -> Option<Lsn> {
     let names = fs::read_dir(archive)
         .unwrap()
@@ -111,9 +112,9 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     session.run("CREATE TABLE history (event text); INSERT INTO history VALUES ('in the backup');");
 
     session.run("SELECT pg_backup_start('holdfast', true)");
-    let (data, space) = (subdirectory(top, "restored"), subdirectory(top, "restored space"));
+    let (data, tablespace_copy) = (subdirectory(top, "restored"), subdirectory(top, "restored space"));
     copy(&server.data, &data, &kept(&server.data, Place::DataDirectory));
-    copy(&location, &space, &kept(&location, Place::Tablespace));
+    copy(&location, &tablespace_copy, &kept(&location, Place::Tablespace));
     let row = session.value(
         "SELECT encode(convert_to(labelfile, 'UTF8'), 'hex'), encode(convert_to(spcmapfile, 'UTF8'), 'hex')
          FROM pg_backup_stop(true)",
@@ -142,32 +143,38 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     let label = BackupLabel::parse(&label_file, control.wal_segment_size).unwrap();
     assert!(archive.join(label.segment.to_string()).exists());
 
-    let end = |target| end_in(&archive, control.wal_segment_size, &target);
-    assert!(end(RecoveryTarget::Name("it's here".into())).is_some_and(|at| at < point && at >= label.start));
-    assert_eq!(end(RecoveryTarget::Name("elsewhere".into())), None);
+    let locate = |target| end_in(&archive, control.wal_segment_size, &target);
+    assert!(
+        locate(RecoveryTarget::Name("it's here".into())).is_some_and(|at| at < point && at >= label.start)
+    );
+    assert_eq!(locate(RecoveryTarget::Name("elsewhere".into())), None);
     for target in [
         RecoveryTarget::Time(time.parse().unwrap()),
         RecoveryTarget::Xid(xid.parse().unwrap()),
     ] {
-        let at = end(target.clone());
+        let at = locate(target.clone());
         assert!(
             at.is_some_and(|at| at >= before && at < after),
             "{target:?}: {at:?}, {before} to {after}"
         );
     }
     assert_eq!(
-        end(RecoveryTarget::Time("2999-01-01T00:00:00Z".parse().unwrap())),
+        locate(RecoveryTarget::Time("2999-01-01T00:00:00Z".parse().unwrap())),
         None
     );
 
-    // Its labels, the tablespace at another place, and what to recover to.
+    // Write the backup label, relocate the tablespace and configure the recovery target.
     fs::write(data.join("backup_label"), label_file).unwrap();
     let map = TablespaceMap::parse(&unhex(map)).unwrap();
     let moved = map.tablespaces().iter().map(|tablespace| {
-        symlink(&space, data.join(format!("pg_tblspc/{}", tablespace.oid))).unwrap();
+        symlink(
+            &tablespace_copy,
+            data.join(format!("pg_tblspc/{}", tablespace.oid)),
+        )
+        .unwrap();
         MappedTablespace {
             oid: tablespace.oid,
-            path: space.as_os_str().as_bytes().to_vec(),
+            path: tablespace_copy.as_os_str().as_bytes().to_vec(),
         }
     });
     fs::write(
@@ -195,7 +202,7 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     fs::write(data.join(recovery.mode.signal_file()), "").unwrap();
     fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).unwrap();
     give_to_server(&data);
-    give_to_server(&space);
+    give_to_server(&tablespace_copy);
 
     let restored = Server::of(top, data, 5433);
     restored.start();
@@ -222,7 +229,7 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     assert_eq!(session.value("SHOW restore_command"), pull);
     assert_eq!(session.value("SHOW archive_mode"), "off");
     assert_eq!(session.value("SHOW cluster_name"), "first");
-    // The server goes on writing to the file that was rewritten.
+    // The server can still update the rewritten file.
     session.run("ALTER SYSTEM RESET log_line_prefix; ALTER SYSTEM SET work_mem = '3MB';");
     let settings = SettingsFile::parse(&fs::read(&file).unwrap()).unwrap();
     assert_eq!(settings.get("work_mem").as_deref(), Some("3MB"));
@@ -231,10 +238,10 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     drop(session);
     restored.stop();
     assert_eq!(check_pages(&restored.data).bad, []);
-    // Words reach a program through a shell as they are.
+    // A quoted word passes through the shell unchanged.
     let word = holdfast_postgres::command_word(ODD_VALUE)
         .unwrap()
         .replace("%%", "%");
-    let said = said_by(Command::new("/bin/sh").args(["-c", &format!("printf %s {word}")]));
-    assert_eq!(said, ODD_VALUE);
+    let output = said_by(Command::new("/bin/sh").args(["-c", &format!("printf %s {word}")]));
+    assert_eq!(output, ODD_VALUE);
 }

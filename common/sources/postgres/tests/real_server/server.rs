@@ -1,6 +1,7 @@
-//! A real PostgreSQL 15 server in a temporary directory, and sessions with it.
+//! Runs a real PostgreSQL 15 server in a temporary directory, and opens sessions to it.
 //!
-//! Servers refuse to run as root: then they run as the user `postgres`, which Debian's package makes.
+//! PostgreSQL refuses to run as root. If the tests run as root, it runs as the user `postgres`, which Debian's package
+//! creates.
 
 use std::{
     fs,
@@ -13,11 +14,11 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// How long anything may take before the test gives up.
+/// Timeout for any single operation in a test.
 const PATIENCE: Duration = Duration::from_secs(300);
 const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
 
-/// A command for one of the server's programs.
+/// Returns a command for one of the PostgreSQL programs.
 pub fn program(name: &str) -> Command {
     let path = Path::new(PROGRAMS).join(name);
     assert!(
@@ -32,12 +33,12 @@ pub fn program(name: &str) -> Command {
     } else {
         Command::new(path)
     };
-    // Texts in English, and no directory that the other user may not enter.
+    // Force English output, and use a working directory that the `postgres` user can enter.
     command.env("LC_ALL", "C").current_dir("/");
     command
 }
 
-/// Runs a command that must succeed, and returns what it said.
+/// Runs a command that must succeed, and returns its standard output.
 pub fn said_by(command: &mut Command) -> String {
     let Output {
         status,
@@ -53,23 +54,26 @@ fn is_root() -> bool {
     fs::metadata("/proc/self").unwrap().uid() == 0
 }
 
-/// Gives files that this test made to the user that servers run as.
+/// Recursively changes the owner of `path` to the user that runs the server.
 pub fn give_to_server(path: &Path) {
     if is_root() {
         said_by(Command::new("chown").args(["-hR", "postgres:"]).arg(path));
     }
 }
 
-/// Asks until something is so.
-pub fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < PATIENCE, "waited in vain until {what}");
+/// Polls until `condition` holds, and panics on timeout.
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(
+            start.elapsed() < PATIENCE,
+            "timed out waiting until {description}"
+        );
         std::thread::park_timeout(Duration::from_millis(20));
     }
 }
 
-/// A directory that servers may use, for data directories, sockets and tablespaces.
+/// Creates a temporary directory that the server can use for data directories, sockets and tablespaces.
 pub fn directory() -> TempDir {
     let directory = tempfile::Builder::new().prefix("holdfast-pg-").tempdir().unwrap();
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
@@ -77,7 +81,7 @@ pub fn directory() -> TempDir {
     directory
 }
 
-/// A directory in it.
+/// Creates a subdirectory that the server owns.
 pub fn subdirectory(directory: &Path, name: &str) -> PathBuf {
     let path = directory.join(name);
     fs::create_dir_all(&path).unwrap();
@@ -85,7 +89,7 @@ pub fn subdirectory(directory: &Path, name: &str) -> PathBuf {
     path
 }
 
-/// A cluster; running or not. What runs is stopped at the end.
+/// A cluster, running or not. A running server is stopped on drop.
 pub struct Server {
     pub data: PathBuf,
     directory: PathBuf,
@@ -93,7 +97,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Makes a cluster with checksums that keeps still: nothing changes but by what the test does.
+    /// Creates a cluster with checksums and without autovacuum, so that only the test changes it.
     pub fn make(directory: &Path, settings: &str) -> Self {
         let data = directory.join("data");
         said_by(
@@ -123,7 +127,7 @@ impl Server {
         Self::of(directory, data, 5432)
     }
 
-    /// A cluster whose files are already there, with a port of its own in its settings.
+    /// Wraps an existing data directory. `port` must match its configuration.
     pub fn of(directory: &Path, data: PathBuf, port: u16) -> Self {
         Self {
             data,
@@ -138,19 +142,19 @@ impl Server {
 
     fn control(&self, arguments: &[&str]) -> Command {
         let mut command = program("pg_ctl");
-        let patience = PATIENCE.as_secs().to_string();
+        let timeout = PATIENCE.as_secs().to_string();
         command
-            .args(["-w", "-s", "-t", &patience, "-D"])
+            .args(["-w", "-s", "-t", &timeout, "-D"])
             .arg(&self.data)
             .args(arguments);
         command
     }
 
-    /// Starts it and waits until it takes connections.
+    /// Starts the server and waits until it accepts connections.
     pub fn start(&self) {
         let log = self.log();
         let mut command = self.control(&["start", "-l"]);
-        // Output into files: a server keeps pipes of its starter open.
+        // Do not capture the output: the server would keep the pipes open.
         let status = command
             .arg(&log)
             .stdin(Stdio::null())
@@ -165,7 +169,7 @@ impl Server {
         );
     }
 
-    /// Stops it in order.
+    /// Shuts the server down cleanly.
     pub fn stop(&self) {
         said_by(&mut self.control(&["stop", "-m", "fast"]));
     }
@@ -174,7 +178,7 @@ impl Server {
         Session::open(&self.directory, self.port)
     }
 
-    /// A program of PostgreSQL with what it needs to connect.
+    /// Returns a command for a PostgreSQL client program, with the connection arguments.
     pub fn client(&self, name: &str) -> Command {
         let mut command = program(name);
         command
@@ -187,13 +191,13 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if self.data.join("postmaster.pid").exists() {
-            // A test that failed has other worries than one more error here.
+            // Ignore errors, so that they do not obscure the failure of a test.
             let _ = self.control(&["stop", "-m", "immediate"]).output();
         }
     }
 }
 
-/// One connection, open until it is dropped.
+/// A `psql` connection, which stays open until it is dropped.
 pub struct Session {
     client: Child,
     input: Option<ChildStdin>,
@@ -235,7 +239,7 @@ impl Session {
         Self { client, input, lines }
     }
 
-    /// Runs statements and returns the rows that they gave, columns divided by `|`.
+    /// Runs statements and returns their rows, with columns separated by `|`.
     pub fn run(&mut self, statements: &str) -> Vec<String> {
         const END: &str = "-- that was all --";
         let input = self.input.as_mut().unwrap();
@@ -251,7 +255,7 @@ impl Session {
         }
     }
 
-    /// The one value that a statement gives.
+    /// Returns the single row that a statement produces.
     pub fn value(&mut self, statement: &str) -> String {
         let mut rows = self.run(statement);
         assert_eq!(rows.len(), 1, "{statement}: {rows:?}");

@@ -1,10 +1,10 @@
-//! Archives as they come, and how far each recovers.
+//! Tests of how far recovery can go for various archive contents.
 
 use super::*;
 
 const SIZE: u64 = 16 << 20;
 
-/// Timeline, number and time of arrival of each segment.
+/// Timeline, number and arrival time of each segment.
 type Arrivals<'a> = &'a [(u32, u64, UnixMillis)];
 
 fn segment(timeline: u32, number: u64) -> Segment {
@@ -34,7 +34,8 @@ fn archive(arrivals: Arrivals<'_>) -> ArchiveState {
     }
 }
 
-/// From a backup that holds segments 253 and 254 of timeline 1 and ended at 10. Names carry over after 255.
+/// Evaluates `archive` for a backup that contains segments 253 and 254 of timeline 1 and ended at time 10. The low part
+/// of a segment name wraps after 255.
 fn judge(archive: &ArchiveState, now: UnixMillis) -> Recoverable {
     let backup = BaseBackup {
         first: name(1, 253),
@@ -53,12 +54,12 @@ fn the_way_follows_the_timeline_that_is_alive_up_to_its_first_gap() {
     #[rustfmt::skip]
     let cases: [(&str, Arrivals<'_>, UnixMillis, Limit, bool); 12] = [
         ("nothing yet", &[], 10, end, false),
-        ("whole", &[(1, 255, 11), (1, 256, 12)], 12, end, false),
+        ("complete", &[(1, 255, 11), (1, 256, 12)], 12, end, false),
         ("a gap before the backup", &[(1, 250, 5), (1, 255, 11)], 11, end, false),
         ("a gap after it", &[(1, 255, 11), (1, 257, 13)], 11, gap(1, 256), false),
         ("two failovers", &[(1, 255, 11), (2, 256, 12), (3, 257, 13)], 13, end, false),
         ("a failover that lost WAL", &[(1, 255, 11), (2, 258, 12)], 11, gap(1, 256), false),
-        ("which was handed in later", &[(1, 255, 13), (2, 256, 12), (2, 258, 12)], 13, gap(2, 257), false),
+        ("the lost WAL arrived later", &[(1, 255, 13), (2, 256, 12), (2, 258, 12)], 13, gap(2, 257), false),
         ("a standby archives the old end", &[(2, 255, 11), (1, 255, 12)], 11, end, false),
         ("a recovery to an earlier time", &[(1, 255, 11), (1, 256, 12), (2, 255, 13)], 13, end, false),
         ("to before the backup", &[(1, 255, 11), (2, 250, 12)], 10, Limit::Forked(segment(2, 250)), false),
@@ -132,9 +133,9 @@ fn a_promoted_server_whose_wal_never_arrives_is_a_gap() {
 fn the_time_is_when_the_last_segment_was_written() {
     for (case, number, written_at, until) in [
         ("a backlog", 255, Some(12), 12),
-        ("the agent does not say", 255, None, 19),
+        ("the agent reports no time", 255, None, 19),
         ("its clock is ahead", 255, Some(99), 19),
-        ("the backup's own", 254, Some(8), 8),
+        ("the backup's last segment", 254, Some(8), 8),
     ] {
         let mut archive = archive(&[(1, number, 19)]);
         archive.files[0].written_at = written_at;
@@ -163,7 +164,7 @@ fn a_fork_in_the_last_segment_of_a_backup_must_not_precede_its_end() {
 
 #[test]
 fn streamed_wal_extends_the_period_up_to_its_first_hole() {
-    let with = |ranges: &[(u64, u64, u64, UnixMillis)]| {
+    let with_streamed = |ranges: &[(u64, u64, u64, UnixMillis)]| {
         let ranges = ranges.iter().map(|(number, from, to, last_time)| {
             let start = segment(1, *number).start().0;
             holdfast_core::StreamRange {
@@ -182,12 +183,12 @@ fn streamed_wal_extends_the_period_up_to_its_first_hole() {
     };
     let gap = Limit::Gap(segment(1, 256));
     assert_eq!(
-        with(&[(255, 0, 80, 15), (256, 0, 80, 30)]),
+        with_streamed(&[(255, 0, 80, 15), (256, 0, 80, 30)]),
         (30, Limit::EndOfArchive)
     );
-    // A heartbeat after a switch.
-    assert_eq!(with(&[(256, 0, 0, 40)]), (40, Limit::EndOfArchive));
-    assert_eq!(with(&[(256, 0, 80, 30), (256, 160, 240, 50)]), (30, gap));
-    assert_eq!(with(&[(256, 0, 80, 30), (257, 0, 80, 50)]), (30, gap));
-    assert_eq!(with(&[(257, 0, 0, 50)]), (20, gap));
+    // A heartbeat after a segment switch.
+    assert_eq!(with_streamed(&[(256, 0, 0, 40)]), (40, Limit::EndOfArchive));
+    assert_eq!(with_streamed(&[(256, 0, 80, 30), (256, 160, 240, 50)]), (30, gap));
+    assert_eq!(with_streamed(&[(256, 0, 80, 30), (257, 0, 80, 50)]), (30, gap));
+    assert_eq!(with_streamed(&[(257, 0, 0, 50)]), (20, gap));
 }
