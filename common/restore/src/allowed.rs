@@ -1,4 +1,4 @@
-//! Where a restore may write that somebody else asks for: in directories that this host's own configuration names.
+//! Confines remotely requested restores to the directories listed in this host's own configuration.
 
 use holdfast_fs::is_fixed;
 use std::{
@@ -7,74 +7,75 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// Most links on the way to one directory, as the kernel has it.
+/// Maximum number of symlinks followed while resolving one path, as in the kernel.
 const LINKS_MAX: usize = 40;
 
-/// Directories that may be written to, with everything below them.
+/// The directories that a restore may write to, including everything below them.
 #[derive(Debug, Clone, Default)]
 pub struct AllowedTargets(Vec<PathBuf>);
 
 impl AllowedTargets {
-    /// These; without any, nothing may be written to.
+    /// Allows these directories. An empty list allows nothing.
     #[must_use]
     pub fn new(dirs: &[PathBuf]) -> Self {
         Self(dirs.to_vec())
     }
 
-    /// Where a path leads once all links on the way are followed; none when that lies in none of them.
+    /// Resolves all symlinks in `path`. Returns `None` if the result is outside every allowed directory.
     ///
     /// # Errors
-    /// When a link cannot be followed.
+    /// If a symlink cannot be resolved.
     pub fn find(&self, path: &Path) -> io::Result<Option<PathBuf>> {
         let real = real(path)?;
         Ok(self.hold(&real).then_some(real))
     }
 
-    /// Whether a place, which no link leads to, lies in one of them.
+    /// Whether a path without symlinks is inside an allowed directory.
     pub(crate) fn hold(&self, real: &Path) -> bool {
-        // '..' behind what does not exist yet would lead out once it does.
+        // A `..` after a component that does not exist yet would lead outside once that component is created.
         let is_plain = real.is_absolute() && !real.components().any(|part| part == Component::ParentDir);
         is_plain && self.0.iter().any(|allowed| real.starts_with(leads_to(allowed)))
     }
 }
 
-/// Where a directory is that the configuration names. A link on the way is followed only where nobody else can change it: whoever can
-/// would decide what is allowed.
+/// Resolves a configured directory. A symlink is followed only if no other user can change it, because that user could
+/// otherwise choose which directory is allowed.
 fn leads_to(allowed: &Path) -> PathBuf {
-    let names_of = |path: &Path| -> Vec<OsString> {
+    let reversed_components = |path: &Path| -> Vec<OsString> {
         let names = path.components().rev().map(|name| name.as_os_str().to_owned());
         names.collect()
     };
-    let (mut place, mut ahead, mut links) = (PathBuf::from("/"), names_of(allowed), 0);
-    while let Some(name) = ahead.pop() {
+    let (mut resolved, mut pending, mut links) = (PathBuf::from("/"), reversed_components(allowed), 0);
+    while let Some(name) = pending.pop() {
         if name == ".." {
-            place.pop();
+            resolved.pop();
             continue;
         }
-        let next = place.join(&name);
-        let (Ok(dir), Ok(entry)) = (rustix::fs::lstat(&place), rustix::fs::lstat(&next)) else {
-            return rest(next, ahead);
+        let next = resolved.join(&name);
+        let (Ok(dir), Ok(entry)) = (rustix::fs::lstat(&resolved), rustix::fs::lstat(&next)) else {
+            return rest(next, pending);
         };
         if !is_fixed(&dir, &entry) {
-            return rest(next, ahead);
+            return rest(next, pending);
         }
         match fs::read_link(&next) {
             Ok(link) if links < LINKS_MAX => {
                 links += 1;
-                ahead.extend(names_of(&link));
+                pending.extend(reversed_components(&link));
             }
-            _ => place = next,
+            _ => resolved = next,
         }
     }
-    place
+    resolved
 }
 
-fn rest(mut place: PathBuf, ahead: Vec<OsString>) -> PathBuf {
-    place.extend(ahead.into_iter().rev());
-    place
+/// Appends the components of the stack `pending` without resolving them.
+fn rest(mut resolved: PathBuf, pending: Vec<OsString>) -> PathBuf {
+    resolved.extend(pending.into_iter().rev());
+    resolved
 }
 
-/// The path with links followed as far as it exists: what does not exist cannot be a link.
+/// Resolves symlinks in the existing prefix of `path`. Components that do not exist cannot be symlinks.
 pub(crate) fn real(path: &Path) -> io::Result<PathBuf> {
     let existing = path
         .ancestors()

@@ -1,54 +1,55 @@
-//! Bounds of restores, each with its reason. Sizes are in bytes of raw content.
+//! Size and concurrency limits of restores, with their reasons. Sizes are in bytes of uncompressed content.
 
 use holdfast_core::limits::CHUNK_MAX;
 
 const MIB: usize = 1024 * 1024;
 
-/// Content of small files that is fetched, opened and written as one piece of work …
+/// Maximum content size of a batch: small files that are fetched, decrypted and written as one task.
 pub const BATCH_BYTES: usize = 4 * MIB;
-/// … with at most so many files, so that the last batches end together …
+/// Maximum number of files in a batch, so that the last batches finish at about the same time.
 pub const BATCH_FILES: usize = 256;
-/// … from at most so many directories, each of which is kept open for it.
+/// Maximum number of directories in a batch. Each stays open until the batch is written.
 pub const BATCH_DIRS: usize = 64;
-/// Piece in which larger files are fetched and written, by several workers at once; with 8 MiB and as many
-/// workers a restore of an image took 25 MiB more memory and no less time.
+/// Size of the regions in which several workers fetch and write a large file in parallel. With 8 MiB and the same
+/// number of workers, restoring a disk image took 25 MiB more memory and was no faster.
 pub const REGION_BYTES: usize = 4 * MIB;
-/// Files up to this are always written anew as a whole. Of larger ones an interrupted restore keeps what it wrote, and they may be
-/// written over where they lie, where a copy would cost too much.
+/// Files up to this size are always written from scratch. For larger files, an interrupted restore keeps the data it
+/// has written, and they may be overwritten in place if a copy would cost too much.
 pub const REWRITE_MIN: u64 = 8 * MIB as u64;
-/// Raw content that all workers together may have fetched and not yet written.
+/// Maximum content that all workers together have fetched but not yet written.
 pub const CONTENT_IN_FLIGHT: usize = 64 * MIB;
-/// Blobs that one fetch holds at most, where nothing says how much to expect: of what a hostile tree names,
-/// each may be as long as a blob can be.
+/// Maximum size of the blobs returned by one fetch when the expected size is unknown. In a hostile tree, every
+/// referenced blob may have the maximum length.
 pub const FETCH_BYTES: usize = 32 * MIB;
-/// What a blob is longer than its content at most.
+/// Maximum number of bytes by which a blob exceeds its content.
 pub const BLOB_OVERHEAD: usize = 128;
-/// What a chunk of which a segment takes parts is reckoned with; its length is not known before it came.
-/// Most are patches of 128 KiB; where they are longer, less is fetched at once.
+/// Estimated size of a chunk that a `Segment::Parts` refers to; the real size is unknown until it is fetched. Most such
+/// chunks are patches of 128 KiB. If they are longer, fewer are fetched at once.
 pub const PART_CHUNK: usize = MIB / 4;
-/// Different chunks that the segments of parts in one region are made of, unless one alone needs more.
+/// Maximum number of distinct chunks that the `Segment::Parts` of one region refer to, unless a single segment needs
+/// more.
 pub const REGION_PART_CHUNKS: usize = 128;
-/// Opened chunks that segments of parts are put together from, kept for their neighbours.
+/// Size of the cache of decrypted chunks that neighbouring `Segment::Parts` share.
 pub const PARTS_CACHED: usize = 24 * MIB;
-/// Most workers, however many cores there are: beyond it, the bytes in flight are the limit.
+/// Maximum number of workers, regardless of the number of cores. More would be limited by the bytes in flight.
 pub const WORKERS_MAX: usize = 32;
-/// Directory nodes that are asked for at once.
+/// Number of directory nodes requested in one fetch.
 pub const NODES_PER_FETCH: usize = 128;
-/// Directories that are held open before the walk narrows to one branch.
+/// Number of open directories at which the walk narrows to one branch.
 pub const OPEN_DIRS: usize = 256;
-/// Pieces of work that wait for each worker.
+/// Number of queued tasks per worker.
 pub const QUEUED_PER_WORKER: usize = 1;
-/// Copies of one blob that are tried before it is given up.
+/// Maximum number of copies of a blob that are tried before it is reported as corrupt.
 pub const COPIES_TRIED: usize = 8;
-/// Calls that one fetch of many ids has under way.
+/// Maximum number of concurrent calls for one fetch of many IDs.
 pub const CALLS_IN_FLIGHT: usize = 4;
 /// Small reads from a store that run at once: roots, keys and pack directories. Latency dominates them.
 pub const SMALL_READS_IN_FLIGHT: usize = 64;
-/// Whole packs that are searched at once.
+/// Maximum number of complete packs that are searched concurrently.
 pub const PACKS_IN_FLIGHT: usize = 2;
-/// Blobs of one pack that lie closer than this are read together.
+/// Blobs in one pack that are separated by less than this are fetched in one read.
 pub const READ_GAP: u64 = 64 * 1024;
-/// Longest read of several blobs together.
+/// Maximum length of a read that covers several blobs.
 pub const READ_MAX: u64 = 8 * MIB as u64;
 
 const _: () = assert!(REGION_BYTES + CHUNK_MAX <= CONTENT_IN_FLIGHT);

@@ -1,4 +1,4 @@
-//! What can go wrong when content is brought back.
+//! The error type of this crate, with the kind and the hint of each error.
 
 pub(crate) mod cause;
 pub(crate) mod command;
@@ -12,22 +12,22 @@ use holdfast_repo::RepoError;
 use holdfast_store::{ObjectName, StoreError};
 use std::io;
 
-/// Errors of restores, reads and verification. Paths are of the snapshot unless said otherwise.
+/// Errors of restores, reads and verification. Paths refer to the snapshot unless stated otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// A dry run found that the store lacks content.
     #[error("{0}")]
     Incomplete(String),
-    /// A controller refused, or none answered.
+    /// A controller refused the request, or no controller responded.
     #[error("{0}")]
     Fetch(Fault),
     /// A store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A peer's answer makes no sense.
+    /// A controller's response violates the protocol.
     #[error("unexpected response from the controller: {0}")]
     Protocol(&'static str),
-    /// A chunk is nowhere.
+    /// A chunk is not stored anywhere.
     #[error(
         "chunk {id} is not stored anywhere: run `holdfastctl verify`, and restore from another snapshot or site"
     )]
@@ -50,70 +50,70 @@ pub enum RestoreError {
     Damaged {
         /// The chunk.
         id: ChunkId,
-        /// Where bad copies were read.
+        /// The packs that contain the corrupt copies.
         packs: Vec<PackId>,
-        /// What is wrong with the last one.
+        /// Why the last copy could not be opened.
         reason: RepoError,
     },
-    /// Opening failed for another reason than damage.
+    /// Decrypting or decoding failed for a reason other than corruption.
     #[error(transparent)]
     Repo(#[from] RepoError),
-    /// Something is wrong below one path.
+    /// An error that occurred at a specific path.
     #[error("{}: {source}", shown(path))]
     At {
         /// Path in the snapshot.
         path: Vec<u8>,
-        /// What.
+        /// The underlying error.
         source: Box<RestoreError>,
     },
-    /// The tree contradicts itself; only a defect or a holder of the vault's key can cause it.
+    /// The tree is inconsistent. Only a bug or a holder of the vault's key can cause this.
     #[error("the snapshot's tree is damaged: {0}")]
     BadTree(&'static str),
     /// The snapshot has no such path.
     #[error("{} is not in this snapshot: list it with `holdfastctl ls`, or search all snapshots with `holdfastctl find`", shown(.0))]
     NoSuchPath(Vec<u8>),
-    /// Nothing in the snapshot fits a pattern.
+    /// No path in the snapshot matches a pattern.
     #[error("nothing in this snapshot matches the pattern {}: prefix it with `**/` to search all directories, or \
          list all paths with `holdfastctl ls -r`", shown(.0))]
     NoMatch(Vec<u8>),
-    /// The path is of another kind than the call needs.
+    /// The entry at the path has the wrong type for this operation.
     #[error("{} is not {wanted}", shown(path))]
     WrongKind {
         /// Path in the snapshot.
         path: Vec<u8>,
-        /// What it should be.
+        /// The expected type.
         wanted: &'static str,
     },
-    /// The target is not one that may be restored into.
+    /// The target cannot be used for this restore.
     #[error("cannot restore into {target}: {reason}")]
     Target {
         /// Path of the target.
         target: String,
-        /// Why not.
+        /// Why the target was refused.
         reason: &'static str,
     },
-    /// The result would not fit.
+    /// The target does not have enough free space.
     #[error("nothing was restored: {0}")]
     NoRoom(crate::plan::Room),
-    /// Somebody wrote to it since the plan was made.
+    /// A file in the target was modified after the restore plan was made.
     #[error("{0} was modified during the restore and was kept")]
     Changed(String),
-    /// Whoever saw the plan said no.
+    /// The user declined the restore plan.
     #[error("nothing was restored or changed")]
     Declined,
-    /// The target's file system would let more people read a file than could before.
+    /// The target file system would let more users read a file than the original did.
     #[error("{0} was private, but the target file system would let other users read it")]
     Exposed(String),
-    /// This host's configuration does not allow it.
+    /// This host's configuration does not allow the target.
     #[error("{place} is not a restore target on this host")]
     NotAllowed {
-        /// Where it would go, all links followed.
+        /// The target path, with all symlinks resolved.
         place: String,
     },
     /// A command that receives the data was refused or failed.
     #[error(transparent)]
     Command(#[from] crate::error::command::CommandError),
-    /// A PostgreSQL backup is not restored.
+    /// A PostgreSQL backup cannot be restored.
     #[error(transparent)]
     Postgres(#[from] PostgresError),
     /// A restore into a running PostgreSQL server failed.
@@ -136,47 +136,47 @@ pub enum RestoreError {
         /// What failed, and why.
         message: String,
     },
-    /// Several things asked for exclude each other.
+    /// The request is invalid, for example because options conflict.
     #[error("{0}")]
     Invalid(&'static str),
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{doing} {what}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         doing: &'static str,
-        /// With what: a path below the target, or the target.
+        /// The object of the operation: the target, or a path below it.
         what: String,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Recovery: no such snapshot.
+    /// Offline restore: the store has no such snapshot.
     #[error("snapshot {0} is not in this store: list them with `holdfastctl recover --list`")]
     NoSuchSnapshot(SnapshotId),
-    /// Recovery: the object is there, but is not genuine.
+    /// Offline restore: the object exists but is not authentic.
     #[error("{object} was rejected: {reason}")]
     Refused {
         /// The object in the store.
         object: String,
-        /// Why.
+        /// Why the object was rejected.
         reason: String,
-        /// The kind of that reason.
+        /// The error kind of that reason.
         kind: ErrorKind,
     },
-    /// Someone asked to stop.
+    /// The restore was cancelled.
     #[error("interrupted; the files restored so far are kept")]
     Interrupted,
-    /// A worker thread died: a defect of ours.
+    /// A worker thread died, which indicates a bug.
     #[error("a worker thread failed")]
     Worker,
 }
 
 impl RestoreError {
-    /// Whether the store as a whole is away: nothing may be called damaged or missing for that.
+    /// Whether the entire store is unavailable. In that case, no data may be reported as corrupt or missing.
     pub(crate) fn is_outage(&self) -> bool {
         matches!(self, Self::Store(error) if error.is_outage())
     }
 
-    /// Says below which path it happened, unless that is known.
+    /// Attaches the path at which the error occurred, unless the error already has one.
     pub(crate) fn at(self, path: &[u8]) -> Self {
         match self {
             Self::At { .. } | Self::Interrupted => self,
@@ -203,7 +203,7 @@ impl RestoreError {
         }
     }
 
-    /// Whether it concerns one path only, so that a restore goes on with the others.
+    /// Whether the error affects only one path, so that the restore can continue with the others.
     pub(crate) fn is_local(&self) -> bool {
         use rustix::io::Errno;
         match self.cause() {
@@ -304,7 +304,7 @@ Self::Exposed(_) => Some("mount that disk with private permissions (umask=077), 
     }
 }
 
-/// What helps where the system refuses something at the target of a restore.
+/// The hint for an I/O error in the restore target.
 fn refusal_of_target(error: &io::Error) -> Option<&'static str> {
     use io::ErrorKind as Io;
     Some(match error.kind() {

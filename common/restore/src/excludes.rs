@@ -1,22 +1,23 @@
-//! Exclude rules in gitignore's form: backups leave out what they fit, and restores with `--delete` leave that alone.
+//! Exclude rules in gitignore syntax. Backups skip the paths that match, and restores with `--delete` do not delete
+//! them.
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use std::{collections::HashMap, path::Path};
 
-/// The rules of one tree.
+/// The exclude rules of one tree.
 #[derive(Debug)]
 pub struct ExcludeRules {
     matcher: Gitignore,
-    /// Which rule a line is; of equal ones the first.
+    /// The index of each rule, by its text. For duplicate rules, the first index is kept.
     numbers: HashMap<String, usize>,
 }
 
-/// What decided on a path.
+/// The rule that matched a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decision {
-    /// The rule, by its place among all.
+    /// The index of the rule.
     pub rule: usize,
-    /// Whether it leaves the path out; otherwise it takes it back in (`!`).
+    /// Whether the rule excludes the path. Otherwise it includes the path again (`!`).
     pub leaves_out: bool,
 }
 
@@ -30,17 +31,17 @@ impl Default for ExcludeRules {
 }
 
 impl ExcludeRules {
-    /// Reads them, one line each.
+    /// Parses the rules, one per line.
     ///
     /// # Errors
-    /// The line that is no pattern, and why.
+    /// A message that names the invalid line and the reason.
     pub fn new<'l>(lines: impl IntoIterator<Item = &'l str>) -> Result<Self, String> {
         let mut builder = GitignoreBuilder::new("");
         let mut numbers = HashMap::new();
         for (number, line) in lines.into_iter().enumerate() {
             let added = builder.add_line(None, line);
             added.map_err(|error| format!("exclude rule {line:?}: {error}"))?;
-            // The matcher names its rules without blanks at the end.
+            // The matcher reports rules without their trailing whitespace.
             let name = if line.ends_with("\\ ") {
                 line
             } else {
@@ -53,44 +54,48 @@ impl ExcludeRules {
         Ok(Self { matcher, numbers })
     }
 
-    /// A pattern in gitignore's form. What is meant otherwise there, and never so by people: `#name` is a comment, `./name`
-    /// fits nothing, and a whole path below the root is looked for a second time below it. Such a path is still read like that
-    /// where the root `has` its first name.
+    /// Converts a user's pattern to a gitignore line, correcting the cases in which gitignore would surprise the user:
+    ///
+    /// - `#name` would be a comment.
+    /// - `./name` would match nothing.
+    /// - An absolute path below one of `roots` would be taken as relative to that root. It keeps this meaning if `has`
+    ///  reports that the root contains the path's first component.
     #[must_use]
     pub fn line(pattern: &str, roots: [&Path; 2], has: impl Fn(&Path) -> bool) -> String {
-        let (sign, written) = match pattern.strip_prefix('!') {
-            Some(written) => ("!", written),
+        let (negation, body) = match pattern.strip_prefix('!') {
+            Some(body) => ("!", body),
             None if pattern.starts_with('#') => return format!("\\{pattern}"),
             None => ("", pattern),
         };
-        let path = Path::new(written);
+        let path = Path::new(body);
         let first = path
             .components()
             .nth(1)
             .map(|name| Path::new(name.as_os_str()).to_owned());
-        let below = if path.is_absolute() {
+        let relative = if path.is_absolute() {
             let mut roots = roots.into_iter();
-            let below = roots.find_map(|root| path.strip_prefix(root).ok());
-            below.filter(|_| !first.is_some_and(|first| has(&first)))
+            let relative = roots.find_map(|root| path.strip_prefix(root).ok());
+            relative.filter(|_| !first.is_some_and(|first| has(&first)))
         } else {
             path.strip_prefix(".").ok()
         };
-        match below.and_then(Path::to_str) {
-            Some(below) if !below.is_empty() => {
-                let end = if written.ends_with('/') { "/" } else { "" };
-                format!("{sign}/{below}{end}")
+        match relative.and_then(Path::to_str) {
+            Some(relative) if !relative.is_empty() => {
+                let suffix = if body.ends_with('/') { "/" } else { "" };
+                format!("{negation}/{relative}{suffix}")
             }
             _ => pattern.to_owned(),
         }
     }
 
-    /// Whether nothing can be left out.
+    /// Whether there are no rules.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.matcher.is_empty()
     }
 
-    /// What decides on a path, which is relative to the tree; none when it is simply taken.
+    /// The rule that decides on `path`, which is relative to the tree. `None` if no rule matches, so the path is
+    /// included.
     #[must_use]
     pub fn decide(&self, path: &Path, is_dir: bool) -> Option<Decision> {
         let found = self.matcher.matched(path, is_dir);
@@ -102,7 +107,7 @@ impl ExcludeRules {
         })
     }
 
-    /// Whether a path is left out.
+    /// Whether a path is excluded.
     #[must_use]
     pub fn leave_out(&self, path: &Path, is_dir: bool) -> bool {
         self.matcher.matched(path, is_dir).is_ignore()

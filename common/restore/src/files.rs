@@ -1,15 +1,16 @@
-//! Restoring into a directory.
+//! Restores the files of a snapshot into a directory.
 //!
-//! Where things go: a tree that was backed up from `/srv/www` goes to `TARGET/srv/www`, whatever is
-//! chosen of it, so that several trees never meet and a path tells where it came from;
-//! [`Layout::Content`] puts the content of a single tree into the target itself.
+//! A tree that was backed up from `/srv/www` is restored to `TARGET/srv/www`, even if only part of it is selected. This
+//! keeps trees apart and shows where each path came from. [`Layout::Content`] restores the content of a single tree
+//! directly into the target.
 //!
-//! Everything is opened relative to handles of directories that this restore made or entered, by single
-//! names, and never through a link: neither a link that the snapshot itself made nor one that someone
-//! puts in the way meanwhile can lead out of the target.
+//! Every entry is opened by a single name, relative to the handle of a directory that this restore created or entered,
+//! and never through a symlink. Neither a symlink in the snapshot nor one that another process creates meanwhile can
+//! lead out of the target.
 //!
-//! Nothing that is there gives way before what comes is safe: first the plan (`survey`), then each file beside its place and renamed when
-//! it is whole and on disk, and last the deleting, unless something failed.
+//! An existing file is replaced only after its replacement is safe. The plan is made first (`survey`). Each file is
+//! then written under a temporary name and renamed once it is complete and durable. Deletions come last, and only if
+//! nothing failed.
 
 mod content;
 mod delete;
@@ -57,23 +58,24 @@ pub(crate) use target::Destination;
 use target::Target;
 use worker::Worker;
 
-/// How places below the target follow from paths in the snapshot.
+/// How snapshot paths map to paths below the target.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Layout {
-    /// `TARGET/` and the absolute path.
+    /// `TARGET/` followed by the absolute path.
     #[default]
     Paths,
-    /// The content of the only tree, straight in the target.
+    /// The content of the only tree, directly in the target.
     Content,
-    /// What lies below this path of the snapshot, straight in the target; a file of that path under its name.
+    /// The content of this snapshot directory, directly in the target. If the path is a file, it keeps its name.
     Below(Vec<u8>),
-    /// One tree of a database cluster, alone. Who asks for this has a plan of its own, and keeps the result from being used before it is
-    /// whole: what the snapshot lacks is removed first, even if the snapshot is partial, and large files are written over.
+    /// A single tree of a database cluster. The caller does its own planning and prevents use of an incomplete result.
+    /// Entries that the snapshot lacks are therefore deleted first, even if the snapshot is partial, and large files
+    /// are overwritten in place.
     Tree {
         /// The tree's path.
         path: Vec<u8>,
-        /// Names that lead from the target to the directory that takes its content. Without any it is the target
-        /// itself, which then gets the tree's attributes too.
+        /// The path components from the target to the directory that receives the content. If empty, the target itself
+        /// receives the content and the tree's attributes.
         below: Vec<Vec<u8>>,
     },
 }
@@ -81,45 +83,49 @@ pub enum Layout {
 /// What to restore, and how.
 #[derive(Debug, Clone, Default)]
 pub struct RestoreOptions {
-    /// Paths as [`Snapshot::lookup`] reads them; none for everything. Directories on the way to them come back with their
-    /// attributes and nothing else in them; those that are there stay as they are.
+    /// The paths to restore, in the syntax of [`Snapshot::lookup`]; empty for all. Missing ancestor directories are
+    /// restored with their attributes but without their other entries. Existing ancestors are unchanged.
     pub paths: Vec<Vec<u8>>,
-    /// Names below each tree that lead to what is left as it is, neither placed nor removed. Only without `paths`.
+    /// Paths that are neither restored nor deleted, as components relative to each tree. Cannot be combined with
+    /// `paths`.
     pub except: Vec<Vec<Vec<u8>>>,
-    /// Where things go.
+    /// How snapshot paths map to the target.
     pub layout: Layout,
-    /// The target may hold something: files, links and devices are replaced one by one, each at once;
-    /// directories are merged; what the snapshot does not have stays. Content that is there already is
-    /// not fetched: what was interrupted goes on where it was.
+    /// Allows a target that is not empty. Each file, link and device is replaced atomically, directories are merged,
+    /// and entries that the snapshot lacks are kept. Content that is already present is not fetched, so an interrupted
+    /// restore resumes.
     pub in_place: bool,
-    /// What becomes of what is there.
+    /// How to treat existing files.
     pub if_exists: IfExists,
-    /// Files beyond [`crate::bounds::REWRITE_MIN`] are written over where they lie, also where there is room for a copy.
+    /// Overwrites files larger than [`crate::bounds::REWRITE_MIN`] in place, even if there is space for a temporary
+    /// copy.
     pub overwrite: bool,
-    /// Begins also where the result seems not to fit.
+    /// Starts even if the target appears to lack free space.
     pub no_space_check: bool,
-    /// Sees the plan, and may refuse it.
+    /// Receives the plan and may decline it.
     pub on_plan: OnPlan,
-    /// When everything is placed, what is in the restored directories and not in the snapshot is removed, save what the
-    /// backup left out on purpose; in a dry run only told. Needs `in_place`.
+    /// After everything is restored, deletes the entries in the restored directories that the snapshot lacks, except
+    /// those that the backup excluded. A dry run only reports them. Requires `in_place`.
     pub delete: bool,
-    /// What the source excludes today, as people wrote it: no newer backup has that, so it is not removed either.
+    /// The source's current exclude patterns, as the user wrote them. No newer backup contains these paths, so they are
+    /// not deleted either.
     pub excludes: Vec<String>,
-    /// Is told of each removal.
+    /// Is notified of each deletion.
     pub on_removal: OnRemoval,
-    /// Whom things belong to.
+    /// How to map owners.
     pub owners: Owners,
-    /// Without what gives rights on this host: set-id bits of files, devices, capabilities. For snapshots that others made.
+    /// Omits attributes that grant privileges on this host: set-ID bits of files, devices and capabilities. For
+    /// snapshots of other hosts.
     pub unprivileged: bool,
-    /// Where the target must lie, whatever its path leads to by then; none: wherever it is sent.
+    /// The directories that the target must be inside when it is opened. `None` allows any target.
     pub allowed: Option<AllowedTargets>,
     /// Only plan: nothing is written, and no content is fetched.
     pub dry_run: bool,
-    /// Threads; three times the number of cores unless set.
+    /// The number of worker threads. Defaults to three times the number of cores.
     pub workers: Option<usize>,
-    /// Moved while the restore runs.
+    /// Updated while the restore runs.
     pub progress: Arc<Progress>,
-    /// Set it to stop; dropping the future sets it too.
+    /// Set this flag to cancel the restore. Dropping the future also sets it.
     pub cancel: Arc<AtomicBool>,
 }
 
@@ -137,13 +143,13 @@ impl RestoreOptions {
     }
 }
 
-/// Restores a snapshot into the directory `target`, which must be empty or absent unless `in_place`.
-/// What was written is on disk when it returns. Content that cannot be had right, and whatever the file
-/// system refuses, is a problem in the report, and the rest is restored.
+/// Restores a snapshot into the directory `target`, which must be empty or absent unless `in_place` is set. All written
+/// data is durable on return. Unrecoverable content and entries that the file system rejects are listed as problems in
+/// the report, and the rest is restored.
 ///
 /// # Errors
-/// `Conflict` for a target that is not empty, `NotFound` for a path that the snapshot does not have,
-/// `NoSpace`, `Unavailable`, `Interrupted`, and `Io` where going on makes no sense.
+/// `Conflict` if the target is not empty, `NotFound` if the snapshot lacks a selected path, `NoSpace`, `Unavailable`,
+/// `Interrupted`, and `Io` for an error that prevents continuing.
 pub async fn restore(snapshot: &Snapshot, target: &Path, options: RestoreOptions) -> Result<RestoreReport> {
     let (snapshot, target) = (snapshot.clone(), Destination::path(target));
     let guard = CancelOnDrop(Some(Arc::clone(&options.cancel)));
@@ -175,16 +181,16 @@ pub async fn extra_paths(snapshot: &Snapshot, target: &Path, options: RestoreOpt
     let (reader, snapshot, target) = (snapshot.reader(), snapshot.clone(), Destination::path(target));
     reader
         .blocking(move |opener| {
-            let Some(there) = target.look(options.allowed.as_ref())? else {
+            let Some(target_fd) = target.look(options.allowed.as_ref())? else {
                 return Ok(Paths::default());
             };
-            let (parts, _) = choose(opener, &snapshot, &options)?;
-            Ok(delete::preview(opener, &parts, &there, &options)?.1)
+            let (selected_trees, _) = choose(opener, &snapshot, &options)?;
+            Ok(delete::preview(opener, &selected_trees, &target_fd, &options)?.1)
         })
         .await
 }
 
-/// [`restore`], on a thread that may wait.
+/// The blocking implementation of [`restore`].
 pub(crate) fn run(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
@@ -192,8 +198,8 @@ pub(crate) fn run(
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
     let trees = &snapshot.root().sealed.trees;
-    let (mut parts, totals) = choose(opener, snapshot, options)?;
-    // Trees that contain each other meet in the target; the later one replaces the same by the same.
+    let (mut selected_trees, totals) = choose(opener, snapshot, options)?;
+    // Nested trees overlap in the target. The later tree replaces the shared files with identical ones.
     let overlap = trees.iter().enumerate().any(|(at, tree)| {
         let path = names(&tree.path);
         trees[at + 1..].iter().any(|other| {
@@ -202,50 +208,52 @@ pub(crate) fn run(
         })
     });
     if options.delete {
-        check_delete(snapshot, &parts, options, overlap)?;
+        check_delete(snapshot, &selected_trees, options, overlap)?;
     }
-    let began = lookup::Began::now();
-    let there = target.look(options.allowed.as_ref())?;
-    let is_empty = there
+    let start_time = lookup::Began::now();
+    let target_fd = target.look(options.allowed.as_ref())?;
+    let is_empty = target_fd
         .as_ref()
-        .map_or(Ok(true), |there| target.is_empty(there, options.in_place))?;
+        .map_or(Ok(true), |target_fd| target.is_empty(target_fd, options.in_place))?;
     if !is_empty
         && !options.delete
         && matches!(&options.layout, Layout::Below(prefix) if !target.is_at(prefix))
     {
-        // Another directory, which only takes these files in, keeps its owner and mode.
-        parts
+        // An unrelated directory that merely receives these files keeps its owner and mode.
+        selected_trees
             .iter_mut()
-            .filter(|part| part.place == Place::Target)
-            .for_each(|part| part.place = Place::Within);
+            .filter(|selected| selected.place == Place::Target)
+            .for_each(|selected| selected.place = Place::Within);
     }
-    let owners = |opener: &mut BlobOpener| {
+    let owner_map = |opener: &mut BlobOpener| {
         OwnerMap::find(
             opener,
             snapshot,
-            &parts,
-            there.as_ref().map(|there| there.as_fd()),
+            &selected_trees,
+            target_fd.as_ref().map(|target_fd| target_fd.as_fd()),
             options,
         )
     };
-    let site = target.site(there.as_ref(), !options.is_cluster())?;
-    let mut room = survey::room_of(site.nearest.as_fd(), site.path);
-    room.written = totals.1;
-    // With nothing in the way and room for everything, a walk would only cost time.
-    let padding = totals.0.saturating_mul(survey::block_size(site.nearest.as_fd()));
-    let inodes = survey::free_inodes(site.nearest.as_fd()).unwrap_or(u64::MAX);
-    let is_plain = is_empty && totals.1.saturating_add(padding) <= room.free && totals.0 <= inodes;
-    let mut found = if options.dry_run || !(is_plain || options.is_cluster()) {
-        let owners = owners(opener);
-        survey::survey(opener, &parts, &site, &owners, options)?
+    let location = target.site(target_fd.as_ref(), !options.is_cluster())?;
+    let mut space = survey::room_of(location.nearest.as_fd(), location.path);
+    space.written = totals.1;
+    // If the target is empty and everything fits, the survey can be skipped.
+    let padding = totals
+        .0
+        .saturating_mul(survey::block_size(location.nearest.as_fd()));
+    let inodes = survey::free_inodes(location.nearest.as_fd()).unwrap_or(u64::MAX);
+    let can_skip_survey = is_empty && totals.1.saturating_add(padding) <= space.free && totals.0 <= inodes;
+    let mut surveyed = if options.dry_run || !(can_skip_survey || options.is_cluster()) {
+        let owner_map = owner_map(opener);
+        survey::survey(opener, &selected_trees, &location, &owner_map, options)?
     } else {
         Survey::default()
     };
-    let mut deletes = options.delete && (options.is_cluster() || found.report.problems.count == 0);
+    let mut deletes = options.delete && (options.is_cluster() || surveyed.report.problems.count == 0);
 
     if !options.is_cluster() {
-        let mut plan = std::mem::take(&mut found.plan);
-        if is_plain {
+        let mut plan = std::mem::take(&mut surveyed.plan);
+        if can_skip_survey {
             let new = Paths {
                 count: totals.0,
                 bytes: totals.1,
@@ -254,17 +262,20 @@ pub(crate) fn run(
             plan = Plan {
                 is_target_empty: true,
                 new,
-                room: vec![room],
+                room: vec![space],
                 ..Plan::default()
             };
         }
-        plan.trees = parts.iter().map(|part| mapping(part, &site)).collect();
-        if let Some(there) = there.as_ref().filter(|_| deletes) {
+        plan.trees = selected_trees
+            .iter()
+            .map(|selected| mapping(selected, &location))
+            .collect();
+        if let Some(target_fd) = target_fd.as_ref().filter(|_| deletes) {
             let silent = RestoreOptions {
                 on_removal: OnRemoval::default(),
                 ..options.clone()
             };
-            let (preview, paths) = delete::preview(opener, &parts, there, &silent)?;
+            let (preview, paths) = delete::preview(opener, &selected_trees, target_fd, &silent)?;
             deletes = !preview.is_delete_withheld;
             if deletes {
                 plan.delete = paths;
@@ -272,26 +283,26 @@ pub(crate) fn run(
                 for problem in &preview.problems.listed {
                     plan.conflicts.add(0, || problem.path.clone());
                 }
-                found.report.problems = preview.problems;
+                surveyed.report.problems = preview.problems;
             }
         }
         // All files of an empty target are on one file system.
-        if is_empty && found.inodes > inodes && !options.no_space_check {
-            return Err(lack_of_inodes(&site, found.inodes, inodes));
+        if is_empty && surveyed.inodes > inodes && !options.no_space_check {
+            return Err(lack_of_inodes(&location, surveyed.inodes, inodes));
         }
         approve(&plan, options)?;
-        found.report.plan = Some(plan);
+        surveyed.report.plan = Some(plan);
     }
     if options.dry_run {
-        found.report.is_delete_withheld = options.delete && !deletes;
-        if let Some(there) = there.as_ref().filter(|_| deletes) {
-            found
+        surveyed.report.is_delete_withheld = options.delete && !deletes;
+        if let Some(target_fd) = target_fd.as_ref().filter(|_| deletes) {
+            surveyed
                 .report
-                .add(delete::preview(opener, &parts, there, options)?.0);
+                .add(delete::preview(opener, &selected_trees, target_fd, options)?.0);
         }
-        return Ok(found.report);
+        return Ok(surveyed.report);
     }
-    let is_tight = found
+    let is_tight = surveyed
         .report
         .plan
         .iter()
@@ -302,79 +313,99 @@ pub(crate) fn run(
         ..options.clone()
     };
     let root = target.make(options.allowed.as_ref())?;
-    let target = Target::new(target, root, options, overlap, owners(opener), found.large, began)?;
-    let has_deleted = write(opener, snapshot, &parts, &target, deletes, options)?;
+    let target = Target::new(
+        target,
+        root,
+        options,
+        overlap,
+        owner_map(opener),
+        surveyed.large,
+        start_time,
+    )?;
+    let has_deleted = write(opener, snapshot, &selected_trees, &target, deletes, options)?;
     Ok(RestoreReport {
-        plan: found.report.plan,
+        plan: surveyed.report.plan,
         is_delete_withheld: options.delete && !has_deleted,
         ..target.report()
     })
 }
 
-fn mapping(part: &Part<'_>, site: &Site<'_>) -> Mapping {
-    let way = part
+fn mapping(selected: &Part<'_>, location: &Site<'_>) -> Mapping {
+    let components = selected
         .way
         .iter()
-        .chain((part.place == Place::Under).then_some(&part.entry.name));
+        .chain((selected.place == Place::Under).then_some(&selected.entry.name));
     Mapping {
-        from: shown(&part.path),
-        to: shown(&way.fold(site.path.to_vec(), |path, name| join_path(&path, name))),
+        from: shown(&selected.path),
+        to: shown(&components.fold(location.path.to_vec(), |path, name| join_path(&path, name))),
     }
 }
 
-fn lack_of_inodes(site: &Site<'_>, needed: u64, free: u64) -> RestoreError {
+fn lack_of_inodes(location: &Site<'_>, needed: u64, free: u64) -> RestoreError {
     let text = format!("{needed} inodes are needed, but only {free} are free");
     RestoreError::Io {
         doing: "restore to",
-        what: shown(site.path),
+        what: shown(location.path),
         source: std::io::Error::new(std::io::ErrorKind::StorageFull, text),
     }
 }
 
+/// Fails if the target lacks free space or the caller declines the plan.
 fn approve(plan: &Plan, options: &RestoreOptions) -> Result<()> {
-    let lacking = plan.room.iter().find(|room| room.is_exact && !room.is_enough());
-    match lacking.filter(|_| !options.no_space_check) {
-        Some(room) => Err(RestoreError::NoRoom(room.clone())),
+    let too_small = plan
+        .room
+        .iter()
+        .find(|space| space.is_exact && !space.is_enough());
+    match too_small.filter(|_| !options.no_space_check) {
+        Some(space) => Err(RestoreError::NoRoom(space.clone())),
         None if options.on_plan.approves(plan) => Ok(()),
         None => Err(RestoreError::Declined),
     }
 }
 
-/// Carries the plan out; says whether it came to deleting.
+/// Executes the plan. Returns whether the deletions were performed.
 fn write(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
-    parts: &[Part<'_>],
+    selected_trees: &[Part<'_>],
     target: &Arc<Target>,
     deletes: bool,
     options: &RestoreOptions,
 ) -> Result<bool> {
     if deletes && target.is_cluster {
-        delete::remove(opener, parts, target, options)?;
+        delete::remove(opener, selected_trees, target, options)?;
     }
-    let mut above = Above::new(&snapshot.root().sealed.trees, &options.layout);
-    let placed = place(opener, snapshot.reader(), parts, &mut above, target, options);
+    let mut ancestors = Above::new(&snapshot.root().sealed.trees, &options.layout);
+    let written = place(
+        opener,
+        snapshot.reader(),
+        selected_trees,
+        &mut ancestors,
+        target,
+        options,
+    );
     target.links.finish(target);
-    above.finish(target);
-    let outcome = placed.and_then(|()| target.sync());
+    ancestors.finish(target);
+    let outcome = written.and_then(|()| target.sync());
     if target.is_cluster {
         return outcome.map(|()| deletes);
     }
-    let is_whole = outcome.is_ok() && target.problems.is_empty();
-    target.deferred.drop_displaced(target, is_whole);
-    if deletes && is_whole {
-        // If this breaks off, what waits for its name stays: other copies of it may be gone already.
-        delete::remove(opener, parts, target, options)?;
+    let succeeded = outcome.is_ok() && target.problems.is_empty();
+    target.deferred.drop_displaced(target, succeeded);
+    if deletes && succeeded {
+        // If this fails, files that still have a temporary name are kept, because their other copies may already be
+        // deleted.
+        delete::remove(opener, selected_trees, target, options)?;
         target.sync()?;
     }
     target.deferred.finish(target);
-    outcome.map(|()| deletes && is_whole)
+    outcome.map(|()| deletes && succeeded)
 }
 
-/// Removing needs to be meant, and a snapshot that knows everything.
+/// Checks that deleting is safe: it requires an in-place restore and a complete snapshot.
 fn check_delete(
     snapshot: &Snapshot,
-    parts: &[Part<'_>],
+    selected_trees: &[Part<'_>],
     options: &RestoreOptions,
     overlap: bool,
 ) -> Result<()> {
@@ -384,7 +415,7 @@ fn check_delete(
         ));
     }
     if overlap {
-        // To each of them, what only the other one has would be too much.
+        // Each tree would delete the entries that only the other one contains.
         return Err(RestoreError::Invalid(
             "the roots of this snapshot overlap, so the files to delete cannot be determined safely",
         ));
@@ -395,14 +426,17 @@ fn check_delete(
              snapshot, or omit --delete",
         ));
     }
-    if parts.iter().any(|part| part.entry.left_out().is_some()) {
+    if selected_trees
+        .iter()
+        .any(|selected| selected.entry.left_out().is_some())
+    {
         return Err(RestoreError::Invalid(
             "the backup excluded this directory: all of its current content would be deleted; omit --delete",
         ));
     }
-    if parts
+    if selected_trees
         .iter()
-        .any(|part| matches!(part.tree.entry.kind, EntryKind::Dir { files: 0, .. }))
+        .any(|selected| matches!(selected.tree.entry.kind, EntryKind::Dir { files: 0, .. }))
     {
         return Err(RestoreError::Invalid(
             "a root of this snapshot has no files, so its disk may not have been mounted: all of its current \
@@ -415,26 +449,26 @@ fn check_delete(
 fn place(
     opener: &mut BlobOpener,
     reader: &ChunkReader,
-    parts: &[Part<'_>],
-    above: &mut Above<'_>,
+    selected_trees: &[Part<'_>],
+    ancestors: &mut Above<'_>,
     target: &Arc<Target>,
     options: &RestoreOptions,
 ) -> Result<()> {
     let threads = options.workers.unwrap_or_else(worker_count).max(1);
-    let room = threads * crate::bounds::QUEUED_PER_WORKER;
+    let queue_capacity = threads * crate::bounds::QUEUED_PER_WORKER;
     let cache = Arc::default();
     Pool::run(
         threads,
-        room,
+        queue_capacity,
         CONTENT_IN_FLIGHT,
         &options.cancel,
         || Worker::new(reader, &cache),
         |worker, task, pool| worker.work(task, pool),
         |pool| {
-            let mut dispatcher = Dispatcher::new(pool, target, threads + room);
-            for part in parts {
-                let path = &part.path;
-                match place_tree(opener, part, above, target, &mut dispatcher) {
+            let mut dispatcher = Dispatcher::new(pool, target, threads + queue_capacity);
+            for selected in selected_trees {
+                let path = &selected.path;
+                match place_tree(opener, selected, ancestors, target, &mut dispatcher) {
                     Err(error) if error.is_local() => target.problems.add(path.clone(), &error),
                     outcome => outcome?,
                 }
@@ -446,23 +480,27 @@ fn place(
 
 fn place_tree(
     opener: &mut BlobOpener,
-    part: &Part<'_>,
-    above: &mut Above<'_>,
+    selected: &Part<'_>,
+    ancestors: &mut Above<'_>,
     target: &Arc<Target>,
     dispatcher: &mut Dispatcher<'_>,
 ) -> Result<()> {
-    let Some(mut dir) = above.go(Dir::of_target(target, part)?, &part.way)? else {
+    let Some(mut dir) = ancestors.go(Dir::of_target(target, selected)?, &selected.way)? else {
         return Ok(());
     };
-    let EntryKind::Dir { node, .. } = part.entry.kind else {
-        return dispatcher.entry(opener, &dir, part.entry.clone());
+    let EntryKind::Dir { node, .. } = selected.entry.kind else {
+        return dispatcher.entry(opener, &dir, selected.entry.clone());
     };
-    if part.place == Place::Under {
-        if !dispatcher.wants(&dir, &part.entry)? {
+    if selected.place == Place::Under {
+        if !dispatcher.wants(&dir, &selected.entry)? {
             return Ok(());
         }
-        // Its path is known from the tree, whatever lies between the target and it.
-        dir = dir.enter(&part.entry, PathLink::root(&part.path), part.wanted.is_whole())?;
+        // The snapshot path comes from the tree, regardless of the directories between the target and this one.
+        dir = dir.enter(
+            &selected.entry,
+            PathLink::root(&selected.path),
+            selected.wanted.is_whole(),
+        )?;
     }
-    walk::walk(opener, dir, node, part.wanted.clone(), dispatcher)
+    walk::walk(opener, dir, node, selected.wanted.clone(), dispatcher)
 }

@@ -4,25 +4,25 @@ use holdfast_core::UnixMillis;
 use holdfast_policy::selection::{Counts, Measure, Rule};
 pub use holdfast_policy::{lost_most, selection};
 
-/// What the choice knows of a snapshot.
+/// The properties of a snapshot that the selection uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
-    /// When it was finished.
+    /// When the snapshot was finished.
     pub finished_at: UnixMillis,
-    /// Regular files in it; none where only its agent knew, and the catalog does not: it counts as any.
+    /// The number of regular files, or `None` if the catalog does not record it. An unknown count passes every check.
     pub files: Option<u64>,
-    /// Something could not be read.
+    /// Whether some source data could not be read.
     pub partial: bool,
 }
 
-/// What is asked of the latest snapshot.
+/// The requirement that the latest snapshot must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted {
-    /// The newest state of files, although something may be missing that could not be read.
+    /// The newest file snapshot, even if it is partial.
     Files,
-    /// The newest state of files that knows everything, as `--delete` needs it.
+    /// The newest complete file snapshot, as `--delete` requires.
     WholeFiles,
-    /// The newest whole one, whatever the number of its files: of a database.
+    /// The newest complete snapshot, regardless of its file count. Used for databases.
     Cluster,
 }
 
@@ -38,11 +38,12 @@ impl Wanted {
     }
 }
 
-/// Chooses among snapshots, which are sorted newest first: their place, or none when none fits. Files: one with under a
-/// tenth of the files of the one before it is passed over, and so are those after it that stay like that: the ones without
-/// any file always, others for a week.
+/// Selects a snapshot from a list sorted newest first. Returns its index, or `None` if none qualifies.
+///
+/// For files, a snapshot with less than a tenth of its predecessor's files is skipped, and so are later ones that
+/// remain that small: empty ones always, others for a week.
 #[must_use]
-pub fn latest(newest_first: &[Candidate], wanted: Wanted) -> Option<usize> {
+pub fn latest(newest_first: &[Candidate], latest_rule: Wanted) -> Option<usize> {
     let convert = |candidate: &Candidate| selection::Candidate {
         finished_at: candidate.finished_at,
         counts: candidate.files.map(|files| Counts { files, bytes: 0 }),
@@ -51,7 +52,7 @@ pub fn latest(newest_first: &[Candidate], wanted: Wanted) -> Option<usize> {
     };
     selection::select(
         &newest_first.iter().map(convert).collect::<Vec<_>>(),
-        wanted.rule(),
+        latest_rule.rule(),
     )
     .chosen
 }
@@ -63,8 +64,9 @@ mod tests {
     const UNKNOWN: i64 = i64::MAX;
     const DAY: UnixMillis = 24 * 3600 * 1000;
 
-    /// Snapshots from the oldest to the newest: (day, files), partial where the files are negative.
-    fn choose(oldest_first: &[(u64, i64)], wanted: Wanted) -> Option<u64> {
+    /// Runs the selection on `(day, files)` pairs, oldest first, and returns the chosen day. A negative count means
+    /// partial.
+    fn choose(oldest_first: &[(u64, i64)], latest_rule: Wanted) -> Option<u64> {
         let all: Vec<Candidate> = oldest_first
             .iter()
             .rev()
@@ -74,10 +76,10 @@ mod tests {
                 partial: *files < 0,
             })
             .collect();
-        latest(&all, wanted).map(|at| all[at].finished_at / DAY)
+        latest(&all, latest_rule).map(|at| all[at].finished_at / DAY)
     }
 
-    /// What is tried, the runs as day and number of files (negative: partial), and the day that counts.
+    /// A description, the snapshots as `(day, files)` pairs (negative: partial), and the day that should be chosen.
     type Case = (&'static str, &'static [(u64, i64)], Option<u64>);
 
     #[test]
@@ -89,20 +91,32 @@ mod tests {
             ("the newest, though partial", &[(1, 40), (2, -39)], Some(2)),
             ("a tenth is enough", &[(1, 40), (2, 4)], Some(2)),
             ("a disk is not mounted", &[(1, 40), (2, 0)], Some(1)),
-            ("nor the night after", &[(1, 40), (2, 0), (3, 0)], Some(1)),
-            ("nor ever", &[(1, 40), (2, 0), (300, 0)], Some(1)),
+            (
+                "still unmounted the next night",
+                &[(1, 40), (2, 0), (3, 0)],
+                Some(1),
+            ),
+            ("never mounted again", &[(1, 40), (2, 0), (300, 0)], Some(1)),
             ("partial and nearly empty", &[(1, -40), (2, -3)], Some(1)),
-            ("it is back", &[(1, 40), (2, 0), (3, 38)], Some(3)),
-            ("it shrinks by and by", &[(1, 1000), (2, 300), (3, 90)], Some(3)),
-            ("few for some days", &[(1, 1000), (2, 50), (8, 52)], Some(1)),
-            ("few for a week", &[(1, 1000), (2, 50), (9, 52)], Some(9)),
-            ("and then none", &[(1, 1000), (2, 50), (9, 52), (10, 0)], Some(9)),
-            ("nobody knows how many", &[(1, 40), (2, UNKNOWN)], Some(2)),
-            ("nor knew then", &[(1, 40), (2, UNKNOWN), (3, 0)], Some(2)),
+            ("mounted again", &[(1, 40), (2, 0), (3, 38)], Some(3)),
+            ("gradual shrinking", &[(1, 1000), (2, 300), (3, 90)], Some(3)),
+            ("few files for some days", &[(1, 1000), (2, 50), (8, 52)], Some(1)),
+            ("few files for a week", &[(1, 1000), (2, 50), (9, 52)], Some(9)),
+            (
+                "few files for a week, then none",
+                &[(1, 1000), (2, 50), (9, 52), (10, 0)],
+                Some(9),
+            ),
+            ("unknown count", &[(1, 40), (2, UNKNOWN)], Some(2)),
+            (
+                "empty after an unknown count",
+                &[(1, 40), (2, UNKNOWN), (3, 0)],
+                Some(2),
+            ),
             ("it grew from nothing", &[(1, 0), (2, 5), (3, 5000)], Some(3)),
         ];
-        for (what, all, expected) in cases {
-            assert_eq!(choose(all, Wanted::Files), *expected, "{what}");
+        for (description, snapshots, expected) in cases {
+            assert_eq!(choose(snapshots, Wanted::Files), *expected, "{description}");
         }
     }
 

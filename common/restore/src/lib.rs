@@ -1,8 +1,8 @@
-//! Fetch, verify, place: how content comes back, for agents, the command line, and recovery without
-//! controllers.
+//! Fetches, verifies and restores snapshot content. Used by agents, by the command line, and for offline restores
+//! without a controller.
 //!
-//! Nothing that is fetched is believed: every blob is authenticated and checked against its id, a
-//! damaged one is looked for elsewhere, and what cannot be had right is an error, never wrong bytes.
+//! Fetched data is never trusted. Every blob is authenticated and checked against its ID, and another copy is tried if
+//! it is corrupt. Data that cannot be verified causes an error, never wrong bytes.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

@@ -1,7 +1,7 @@
-//! Recovery without controllers: a store and the recovery kit give everything back.
+//! Offline restore: reads backups from a store with only the recovery kit, without a controller.
 //!
-//! The store is not trusted: keys count only with the signature of an admin whom the kit names, roots
-//! only with the MAC of their vault, blobs only by their ids. What fails is refused and reported.
+//! The store is not trusted. Keys must be signed by an administrator named in the kit, roots must carry their vault's
+//! MAC, and blobs must match their IDs. Objects that fail these checks are refused and reported.
 
 mod gaps;
 mod inventory;
@@ -40,19 +40,19 @@ use std::{
     sync::Arc,
 };
 
-/// A vault whose keys the kit opened.
+/// A vault whose keys were decrypted with the recovery kit.
 pub struct RecoveredVault {
     /// Its newest keys.
     pub keys: Arc<VaultKeys>,
-    /// Their number.
+    /// The number of the key object from which those keys came.
     pub number: u32,
-    /// Its name as an admin signed it; of keys without one, as the copy of the catalog has it.
+    /// The vault's name as signed by an administrator. For keys without a name, it comes from the catalog backup.
     pub name: Option<Name>,
     /// Its key objects.
     pub objects: Vec<Vec<u8>>,
 }
 
-/// A snapshot whose root is genuine.
+/// A snapshot whose root has been authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveredSnapshot {
     /// The snapshot.
@@ -61,25 +61,25 @@ pub struct RecoveredSnapshot {
     pub vault: VaultId,
     /// Its source.
     pub source: SourceRef,
-    /// 1, 2, 3 … of this source.
+    /// The snapshot's number within its source, starting at 1.
     pub sequence: u64,
-    /// When the run began.
+    /// When the backup began.
     pub started_at: UnixMillis,
     /// When its content was complete.
     pub finished_at: UnixMillis,
     /// Some of the source could not be read.
     pub partial: bool,
-    /// The host's name for itself; bytes, not UTF-8.
+    /// The hostname that the host reported; not necessarily UTF-8.
     pub hostname: Vec<u8>,
     /// Paths of its trees.
     pub paths: Vec<Vec<u8>>,
-    /// Regular files.
+    /// The number of regular files.
     pub files: u64,
-    /// Their bytes.
+    /// Their total size.
     pub bytes: u64,
 }
 
-/// What a store and a recovery kit give.
+/// The vaults, snapshots and journals of a store, opened with a recovery kit.
 pub struct Recovery {
     store: Arc<dyn Store>,
     vaults: BTreeMap<VaultId, RecoveredVault>,
@@ -87,14 +87,14 @@ pub struct Recovery {
     key_failures: HashMap<VaultId, Cause>,
     /// Roots that are listed but have not been read, with their lengths.
     unread: BTreeMap<(VaultId, SnapshotId), u64>,
-    /// What the newest copy of the catalog says should be there.
+    /// What the store should contain, according to the newest catalog backup.
     inventory: Option<Inventory>,
-    /// Of all genuine root objects.
+    /// The hashes of all authenticated root objects.
     hashes: HashMap<SnapshotId, [u8; 32]>,
     roots: BTreeMap<SnapshotId, Root>,
-    /// Pages of journals.
+    /// The roots of journal pages.
     pages: BTreeMap<SnapshotId, Root>,
-    /// The tail that was read last.
+    /// The stream tail that was read most recently.
     tail: Option<(TailId, Arc<StreamTail>)>,
     refused: Vec<Refused>,
 }
@@ -103,7 +103,7 @@ impl Recovery {
     /// Reads the keys and roots of a store.
     ///
     /// # Errors
-    /// Those of the store. Forged, damaged or unreadable objects are not errors; see [`Self::refused`].
+    /// Store errors. Forged, damaged or unreadable objects are not errors; see [`Self::refused`].
     pub async fn open(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Self> {
         let mut this = Self::open_keys(store, kit).await?;
         this.list_roots().await?;
@@ -118,7 +118,7 @@ impl Recovery {
     pub async fn open_one(store: Arc<dyn Store>, kit: &RecoveryKit, snapshot: SnapshotId) -> Result<Self> {
         let mut this = Self::open_keys(store, kit).await?;
         this.list_roots().await?;
-        // With a version 1 catalog copy, only the other roots show whether a snapshot is missing or was deleted.
+        // With a version 1 catalog backup, only the other roots show whether a snapshot is missing or was deleted.
         let needs_all = this
             .inventory
             .as_ref()
@@ -132,7 +132,7 @@ impl Recovery {
         Ok(this)
     }
 
-    /// Reads only the keys and the catalog copy.
+    /// Reads only the keys and the catalog backup.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -225,7 +225,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// How many of a vault's roots are not newer than this one, and how many it has.
+    /// Returns how many of a vault's roots are not newer than this one, and the vault's total number of roots.
     fn rank(&self, vault: VaultId, id: SnapshotId) -> (usize, usize) {
         let read = self.roots.values().chain(self.pages.values());
         let read = read.map(|root| (root.clear.vault, root.clear.snapshot));
@@ -237,7 +237,7 @@ impl Recovery {
         })
     }
 
-    /// Snapshots by source and sequence.
+    /// The snapshots, sorted by source and sequence number.
     #[must_use]
     pub fn snapshots(&self) -> Vec<RecoveredSnapshot> {
         let mut snapshots: Vec<_> = self.roots.values().map(describe).collect();
@@ -245,7 +245,7 @@ impl Recovery {
         snapshots
     }
 
-    /// What was refused, and why. Show it: nothing in an honest and healthy store is refused.
+    /// The objects that were refused, with the reasons. Callers should show them, because a healthy store has none.
     #[must_use]
     pub fn refused(&self) -> &[Refused] {
         &self.refused
@@ -254,7 +254,7 @@ impl Recovery {
     /// Opens one snapshot. Pack directories are read later, as its blobs are requested.
     ///
     /// # Errors
-    /// `NotFound`; when its root was refused, the reason; those of the store.
+    /// `NotFound`; the reason why its root was refused; store errors.
     pub async fn snapshot(&self, id: SnapshotId) -> Result<Snapshot> {
         let Some(root) = self.roots.get(&id) else {
             let suffix = format!("/{id}");
@@ -287,14 +287,14 @@ impl Recovery {
         Ok(Snapshot::new(root.clone(), Arc::new(source), Arc::clone(keys)))
     }
 
-    /// What the store holds of the journal that a snapshot recovers through. Of a name that came twice the
-    /// first content counts, as in the catalog.
+    /// The stored journal with which a snapshot is recovered. If a name was archived twice, its first content is used,
+    /// as in the catalog.
     #[must_use]
     pub fn journal(&self, snapshot: &Snapshot) -> Journal {
         self.journal_with(&streams::journal_of(snapshot.root()), snapshot.reader().clone())
     }
 
-    /// When that journal first refused a file because its name had another content.
+    /// When the snapshot's journal first refused a file because it already had different content under that name.
     #[must_use]
     pub fn wal_refused_at(&self, snapshot: &Snapshot) -> Option<UnixMillis> {
         let mut kept = HashMap::new();
@@ -325,15 +325,16 @@ impl Recovery {
         }
     }
 
-    /// Takes the keys of all vaults from the copy of the catalog and from their own objects; says why some of those were refused.
+    /// Loads the keys of all vaults from the catalog backup and from the key objects. Returns, by vault, why key
+    /// objects were refused.
     async fn read_keys(&mut self, kit: &RecoveryKit) -> Result<HashMap<VaultId, Cause>> {
-        let copied = self.inventory.iter().flat_map(|inventory| &inventory.contents);
-        let copied: HashMap<_, _> = copied
+        let in_catalog = self.inventory.iter().flat_map(|inventory| &inventory.contents);
+        let in_catalog: HashMap<_, _> = in_catalog
             .map(|content| (content.vault, content.key_objects.clone()))
             .collect();
-        for (vault, objects) in &copied {
+        for (vault, objects) in &in_catalog {
             for object in objects {
-                // Those from before a takeover are for another kit.
+                // Ignore failures: key objects from before a takeover are encrypted for another kit.
                 let _ = self.key(object, *vault, kit);
             }
         }
@@ -351,7 +352,7 @@ impl Recovery {
                 Err(error) => (Vec::new(), Err(error)),
             };
             let Err(error) = outcome else { continue };
-            let known = copied.get(&vault).map_or(&[][..], Vec::as_slice);
+            let known = in_catalog.get(&vault).map_or(&[][..], Vec::as_slice);
             if let Some(opened) = self.vaults.get_mut(&vault).filter(|_| known.contains(&bytes)) {
                 opened.objects.push(bytes);
                 continue;
@@ -369,7 +370,7 @@ impl Recovery {
         Ok(causes)
     }
 
-    /// Takes a vault's keys from one object, if it is newer than what we have.
+    /// Opens one key object, and uses its keys unless the vault already has newer ones.
     fn key(&mut self, bytes: &[u8], vault: VaultId, kit: &RecoveryKit) -> Result<()> {
         let trusted = kit.trusted_signers()?;
         let (header, plain) = sealed::open(bytes, &kit.recovery_key, &trusted, vault, SealedKind::VaultKeys)?;
@@ -426,7 +427,7 @@ fn download<T: Send + 'static>(
     reads.buffered(SMALL_READS_IN_FLIGHT).boxed()
 }
 
-/// Pages that were read already.
+/// Serves the roots of journal pages that have already been read.
 struct Stored(BTreeMap<SnapshotId, Root>);
 
 #[async_trait]

@@ -1,10 +1,12 @@
-//! Paths of a snapshot: bytes, absolute, `/` between names.
+//! Helpers for snapshot paths, which are absolute byte strings with `/` as the separator.
 
 pub(crate) use holdfast_core::PathLink;
 use std::fmt::Write as _;
 
-/// A path as text for people: control characters escaped, so that a hostile name cannot write to the terminal or forge a line of a
-/// log, and so are bytes that are not UTF-8, as in `caf\xe9`: names that differ look different, and `$'…'` of a shell takes them.
+/// Formats a path for display.
+///
+/// Control characters are escaped, so that a hostile name cannot control the terminal or forge a log line. Invalid
+/// UTF-8 is escaped too, as in `caf\xe9`, so that different names look different and a shell's `$'…'` accepts them.
 #[must_use]
 pub fn shown(path: &[u8]) -> String {
     let mut text = String::with_capacity(path.len());
@@ -17,7 +19,7 @@ pub fn shown(path: &[u8]) -> String {
     text
 }
 
-/// A path and a name below it.
+/// Appends a name to a path.
 #[must_use]
 pub fn join_path(path: &[u8], name: &[u8]) -> Vec<u8> {
     let mut joined = Vec::with_capacity(path.len() + 1 + name.len());
@@ -29,7 +31,7 @@ pub fn join_path(path: &[u8], name: &[u8]) -> Vec<u8> {
     joined
 }
 
-/// The names of a path; empty ones and `.` say nothing and are left out.
+/// Splits a path into its components, omitting empty ones and `.`.
 #[must_use]
 pub fn names(path: &[u8]) -> Vec<Vec<u8>> {
     path.split(|byte| *byte == b'/')

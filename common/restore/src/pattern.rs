@@ -1,20 +1,20 @@
-//! Patterns of paths: `*` and `?` within a name, `**` for any number of directories, `\` before a
-//! character that is meant as it is. What is no UTF-8 counts byte by byte.
+//! Glob patterns for paths. `*` and `?` match within a name, `**` matches any number of directories, and `\` escapes
+//! the next character. In invalid UTF-8, each byte counts as one character.
 
-/// One step of a pattern, from a directory to what is in it.
+/// One component of a pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
-    /// A name that fits.
+    /// A glob for a single name.
     Name(Vec<u8>),
-    /// Any number of directories, also none.
+    /// Zero or more directories.
     AnyDepth,
 }
 
-/// A pattern over the names of a path.
+/// A pattern that is matched against a path one component at a time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pattern(Vec<Step>);
 
-/// How far along a pattern a path may have come: several places at once because of `**`.
+/// The state of a match: the pattern positions that a path has reached. `**` allows several at once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reached {
     at: Vec<usize>,
@@ -22,66 +22,66 @@ pub struct Reached {
 }
 
 impl Reached {
-    /// The path fits as a whole.
+    /// Whether the path matches the entire pattern.
     #[must_use]
     pub fn is_match(&self) -> bool {
         self.end
     }
 
-    /// Something below the path may fit.
+    /// Whether a path below this one can match.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         !self.at.is_empty()
     }
 }
 
-/// Whether a path has something in it that only patterns have.
+/// Whether a path contains wildcards or escapes.
 #[must_use]
 pub fn is_pattern(path: &[u8]) -> bool {
     path.iter().any(|byte| matches!(byte, b'*' | b'?' | b'\\'))
 }
 
 impl Pattern {
-    /// The pattern of a path that holds wildcards or not.
+    /// Parses a pattern, which need not contain wildcards.
     #[must_use]
     pub fn new(path: &[u8]) -> Self {
-        let mut steps: Vec<Step> = Vec::new();
+        let mut components: Vec<Step> = Vec::new();
         for name in crate::path::names(path) {
             if name != b"**" {
-                steps.push(Step::Name(name));
-            } else if steps.last() != Some(&Step::AnyDepth) {
-                steps.push(Step::AnyDepth);
+                components.push(Step::Name(name));
+            } else if components.last() != Some(&Step::AnyDepth) {
+                components.push(Step::AnyDepth);
             }
         }
-        // Everything below a directory, but not the directory.
-        if steps.last() == Some(&Step::AnyDepth) {
-            steps.push(Step::Name(b"*".to_vec()));
+        // A trailing `**` matches everything below a directory, but not the directory itself.
+        if components.last() == Some(&Step::AnyDepth) {
+            components.push(Step::Name(b"*".to_vec()));
         }
-        Self(steps)
+        Self(components)
     }
 
-    /// Where every path begins.
+    /// The state before the first path component.
     #[must_use]
     pub fn start(&self) -> Reached {
         self.reached([0])
     }
 
-    /// Where a path gets to with one more name.
+    /// Advances the state by one path component.
     #[must_use]
     pub fn next(&self, from: &Reached, name: &[u8]) -> Reached {
-        let places = from.at.iter().filter_map(|at| match self.0.get(*at)? {
+        let positions = from.at.iter().filter_map(|at| match self.0.get(*at)? {
             Step::AnyDepth => Some(*at),
             Step::Name(pattern) => fits(pattern, name).then_some(at + 1),
         });
-        self.reached(places)
+        self.reached(positions)
     }
 
-    fn reached(&self, places: impl IntoIterator<Item = usize>) -> Reached {
+    fn reached(&self, positions: impl IntoIterator<Item = usize>) -> Reached {
         let mut at = Vec::new();
-        for place in places {
-            at.push(place);
-            if self.0.get(place) == Some(&Step::AnyDepth) {
-                at.push(place + 1);
+        for position in positions {
+            at.push(position);
+            if self.0.get(position) == Some(&Step::AnyDepth) {
+                at.push(position + 1);
             }
         }
         at.sort_unstable();
@@ -94,8 +94,8 @@ impl Pattern {
     }
 }
 
-/// Whether a name fits: the usual walk that goes back to the last star only. It goes by whole characters of the
-/// name: from the middle of one, each of its bytes would pass for a character.
+/// Whether a name matches a glob. Uses the usual algorithm that backtracks only to the last `*`. It advances by whole
+/// characters, because from the middle of a character each remaining byte would count as one.
 pub(crate) fn fits(pattern: &[u8], name: &[u8]) -> bool {
     let (mut p, mut n) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
@@ -114,7 +114,7 @@ pub(crate) fn fits(pattern: &[u8], name: &[u8]) -> bool {
                 continue;
             }
             Some(byte) => {
-                // At the very end there is nothing that a backslash could stand before.
+                // A trailing backslash has nothing to escape, so it is literal.
                 let at = p + usize::from(*byte == b'\\' && p + 1 < pattern.len());
                 let literal = first_char(&pattern[at..]);
                 if literal == first_char(&name[n..]) {
@@ -138,7 +138,7 @@ pub(crate) fn fits(pattern: &[u8], name: &[u8]) -> bool {
     }
 }
 
-/// The first character; what is no UTF-8 counts byte by byte.
+/// The first character, or the first byte if the text does not start with valid UTF-8.
 fn first_char(text: &[u8]) -> &[u8] {
     let len = match text.first() {
         Some(0xc0..=0xdf) => 2,

@@ -1,4 +1,5 @@
-//! What a restore of files will do, known before its first write. Nothing here touches a disk: `place/survey.rs` gathers the facts.
+//! The plan of a file restore, which is known before the first write. This module does no I/O; the survey collects the
+//! facts.
 
 mod disk_space;
 mod step;
@@ -12,14 +13,14 @@ use holdfast_core::{format_size, limits::LISTED_PROBLEMS_MAX};
 use serde::Serialize;
 use std::{fmt, sync::Arc};
 
-/// Paths that the same happens to. Directories count only where they take the place of something else, or cannot be entered.
+/// The paths in one category of a plan. A directory counts only if it replaces another entry or cannot be entered.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Paths {
-    /// All of them.
+    /// The number of paths.
     pub count: u64,
-    /// The sizes that they have in the snapshot.
+    /// Their total size in the snapshot.
     pub bytes: u64,
-    /// The first `limits::LISTED_PROBLEMS_MAX`, as the snapshot names them.
+    /// The first `limits::LISTED_PROBLEMS_MAX` paths, as they are named in the snapshot.
     pub listed: Vec<String>,
 }
 
@@ -33,57 +34,58 @@ impl Paths {
     }
 }
 
-/// Where a tree of the snapshot goes.
+/// The location to which a tree of the snapshot is restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Mapping {
     /// Its path in the snapshot.
     pub from: String,
-    /// Its path on the host that is written to.
+    /// Its path on the target host.
     pub to: String,
 }
 
-/// The plan of a restore of files; the same in a dry run and in the run.
+/// The plan of a file restore. A dry run and the real restore produce the same plan.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Plan {
-    /// Where things go.
+    /// The location of each tree.
     pub trees: Vec<Mapping>,
-    /// Nothing is in the target: `new` then counts regular files alone, and lists none.
+    /// Whether the target is empty. If so, `new` counts only regular files and lists none.
     pub is_target_empty: bool,
-    /// Not there, and made.
+    /// Entries that do not exist and are created.
     pub new: Paths,
-    /// There with the same content.
+    /// The number of entries that exist with identical content.
     pub same: u64,
-    /// Those of them, and directories, whose mode or owner is set back.
+    /// Identical entries and directories whose mode or owner is reset.
     pub permissions: Paths,
-    /// There in an older state, and replaced.
+    /// Existing entries that are older than in the snapshot, and are replaced.
     pub older: Paths,
-    /// Changed since the snapshot, and replaced.
+    /// Existing entries that changed after the snapshot, and are replaced.
     pub newer: Paths,
-    /// Those of `older` and `newer` that are written over where they lie, instead of beside.
+    /// The entries of `older` and `newer` that are overwritten in place, without a temporary copy.
     pub overwritten: Paths,
-    /// There in another state, and kept as was asked for.
+    /// Existing entries that differ but are kept, as requested.
     pub kept: Paths,
-    /// Stores, catalogs and keys of Holdfast, which stay as they are unless they are asked for by name.
+    /// Holdfast's own stores, catalogs and keys, which are kept unless they are selected by name.
     pub own: Paths,
-    /// Not restored, since something is in the way.
+    /// Entries that are not restored because of a conflict in the target.
     pub conflicts: Paths,
-    /// Not restored, since the store lacks content of them.
+    /// Entries that are not restored because the store lacks their content.
     pub missing: Paths,
-    /// Paths that the snapshot does not have, and that are deleted in the end; by their paths below the target, without sizes.
+    /// Entries that the snapshot lacks and that are deleted at the end. Paths are relative to the target; sizes are not
+    /// counted.
     pub delete: Paths,
-    /// Of each file system that is written to.
+    /// The space on each file system that is written to.
     pub room: Vec<Room>,
 }
 
 impl Plan {
-    /// Whether something is lost that may be in no backup.
+    /// Whether the restore replaces or deletes data that may not be in any backup.
     #[must_use]
     pub fn is_risky(&self) -> bool {
         self.newer.count + self.older.count + self.delete.count > 0
     }
 
-    /// For people: a line for each kind of thing that happens. With it up to `named` paths where they need a look, and up to
-    /// `named_harmless` elsewhere.
+    /// Formats the plan as a heading and a list of paths for each category. Up to `named` paths are listed for
+    /// categories that need review, and up to `named_harmless` for the others.
     #[must_use]
     pub fn sections(&self, named: usize, named_harmless: usize) -> Vec<(String, Vec<String>)> {
         let mapped: Vec<String> = self
@@ -91,12 +93,12 @@ impl Plan {
             .iter()
             .map(|tree| format!("{} -> {}", tree.from, tree.to))
             .collect();
-        let alone = |line| (line, Vec::new());
-        let mut sections = vec![alone(mapped.join(", "))];
+        let heading_only = |line| (line, Vec::new());
+        let mut sections = vec![heading_only(mapped.join(", "))];
         if self.same > 0 {
-            sections.push(alone(format!("unchanged: {}", self.same)));
+            sections.push(heading_only(format!("unchanged: {}", self.same)));
         }
-        for (what, paths, most) in [
+        for (label, paths, limit) in [
             ("mode or owner reset", &self.permissions, named),
             ("new", &self.new, named_harmless),
             ("older than in the snapshot, replaced", &self.older, named),
@@ -136,31 +138,31 @@ impl Plan {
             if paths.count == 0 {
                 continue;
             }
-            let mut listed: Vec<String> = paths.listed.iter().take(most).cloned().collect();
+            let mut listed: Vec<String> = paths.listed.iter().take(limit).cloned().collect();
             let more = paths.count - listed.len() as u64;
             if more > 0 && !listed.is_empty() {
                 listed.push(format!("and {more} more"));
             }
             let size = (paths.bytes > 0).then(|| format!(" ({})", format_size(paths.bytes)));
             sections.push((
-                format!("{what}: {}{}", paths.count, size.unwrap_or_default()),
+                format!("{label}: {}{}", paths.count, size.unwrap_or_default()),
                 listed,
             ));
         }
-        let tight = self.room.iter().filter(|room| !room.is_enough());
-        sections.extend(tight.map(|room| alone(format!("space may run out: {room}"))));
+        let too_small = self.room.iter().filter(|space| !space.is_enough());
+        sections.extend(too_small.map(|space| heading_only(format!("space may run out: {space}"))));
         sections
     }
 }
 
 type Approve = dyn Fn(&Plan) -> bool + Send + Sync;
 
-/// Who sees the plan before the first write.
+/// An optional callback that approves the plan before the first write.
 #[derive(Clone, Default)]
 pub struct OnPlan(Option<Arc<Approve>>);
 
 impl OnPlan {
-    /// Calls `approve`, on a thread that may wait. Unless it answers true, nothing is written.
+    /// Calls `approve` on a thread that may block. Nothing is written unless it returns true.
     #[must_use]
     pub fn new(approve: impl Fn(&Plan) -> bool + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(approve)))

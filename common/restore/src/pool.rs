@@ -1,4 +1,4 @@
-//! Plain threads that work on a bounded queue, and a bound on the bytes they hold together.
+//! A pool of OS threads with a bounded task queue and a shared memory budget.
 
 use crate::{RestoreError, Result};
 use parking_lot::{Condvar, Mutex};
@@ -7,7 +7,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-/// Work for a pool. Tells everyone to stop after the first error, or when asked from outside.
+/// The state that the producer and the workers share. All of them stop after the first error or on cancellation.
 pub(crate) struct Pool<'c, T> {
     queue: Mutex<Queue<T>>,
     changed: Condvar,
@@ -24,11 +24,11 @@ struct Queue<T> {
 }
 
 impl<'c, T: Send> Pool<'c, T> {
-    /// Runs `produce` here and `work` on so many threads until all that was pushed is done.
-    /// `bytes` bounds what [`Pool::hold`] gives out at once.
+    /// Runs `produce` on this thread and `work` on `threads` workers, until all pushed tasks are done. `bytes` is the
+    /// budget for [`Pool::reserve`].
     pub(crate) fn run<W>(
         threads: usize,
-        room: usize,
+        capacity: usize,
         bytes: usize,
         cancel: &'c AtomicBool,
         worker: impl Fn() -> Result<W> + Sync,
@@ -37,11 +37,11 @@ impl<'c, T: Send> Pool<'c, T> {
     ) -> Result<()> {
         let pool = Self {
             queue: Mutex::new(Queue {
-                tasks: VecDeque::with_capacity(room),
+                tasks: VecDeque::with_capacity(capacity),
                 closed: false,
             }),
             changed: Condvar::new(),
-            room,
+            room: capacity,
             cancel,
             failure: Mutex::new(None),
             free: Mutex::new(bytes),
@@ -87,7 +87,7 @@ impl<'c, T: Send> Pool<'c, T> {
         Ok(())
     }
 
-    /// Adds work; waits while the queue is full.
+    /// Queues a task, blocking while the queue is full.
     pub(crate) fn push(&self, task: T) -> Result<()> {
         let mut queue = self.queue.lock();
         while queue.tasks.len() >= self.room && !queue.closed {
@@ -117,7 +117,7 @@ impl<'c, T: Send> Pool<'c, T> {
         }
     }
 
-    /// An error once someone asked to stop or another worker failed.
+    /// Fails if the work was cancelled or another thread has failed.
     pub(crate) fn check(&self) -> Result<()> {
         if self.cancel.load(Ordering::Relaxed) || self.failure.lock().is_some() {
             Err(RestoreError::Interrupted)
@@ -128,16 +128,16 @@ impl<'c, T: Send> Pool<'c, T> {
 
     fn fail(&self, error: RestoreError) {
         let mut failure = self.failure.lock();
-        // "Interrupted" is what everyone else sees after the first failure.
+        // After the first failure, all other threads report `Interrupted`, which must not hide the cause.
         if failure.is_none() || matches!(*failure, Some(RestoreError::Interrupted)) {
             *failure = Some(error);
         }
         drop(failure);
         let mut queue = self.queue.lock();
         queue.closed = true;
-        let left = std::mem::take(&mut queue.tasks);
+        let abandoned = std::mem::take(&mut queue.tasks);
         drop(queue);
-        drop(left);
+        drop(abandoned);
         self.changed.notify_all();
     }
 
@@ -146,9 +146,10 @@ impl<'c, T: Send> Pool<'c, T> {
         self.changed.notify_all();
     }
 
-    /// Waits until so many bytes may be held. More than there are in all counts as all.
-    pub(crate) fn hold(&self, bytes: usize, all: usize) -> Held<'_, 'c, T> {
-        let bytes = bytes.min(all);
+    /// Blocks until `bytes` of the budget are available, and reserves them. The request is capped at `budget`, the
+    /// total.
+    pub(crate) fn hold(&self, bytes: usize, budget: usize) -> Held<'_, 'c, T> {
+        let bytes = bytes.min(budget);
         let mut free = self.free.lock();
         while *free < bytes {
             self.freed.wait(&mut free);
@@ -158,7 +159,7 @@ impl<'c, T: Send> Pool<'c, T> {
     }
 }
 
-/// Bytes that are held until this is dropped.
+/// A reservation of part of the memory budget, released on drop.
 pub(crate) struct Held<'p, 'c, T: Send> {
     pool: &'p Pool<'c, T>,
     bytes: usize,
@@ -171,7 +172,7 @@ impl<T: Send> Drop for Held<'_, '_, T> {
     }
 }
 
-/// Ends the others when a thread dies, which would otherwise wait for it for ever.
+/// Stops the pool if its thread panics. The other threads would otherwise wait forever.
 struct StopOnPanic<'p, 'c, T: Send>(&'p Pool<'c, T>);
 
 impl<T: Send> Drop for StopOnPanic<'_, '_, T> {
@@ -182,7 +183,7 @@ impl<T: Send> Drop for StopOnPanic<'_, '_, T> {
     }
 }
 
-/// Threads for work that waits for fetches more than half of the time.
+/// The default number of workers. They spend more than half of their time waiting for fetches.
 pub(crate) fn worker_count() -> usize {
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     (3 * cores).min(crate::bounds::WORKERS_MAX)

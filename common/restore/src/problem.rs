@@ -2,15 +2,15 @@
 
 use holdfast_core::{ErrorKind, HasKind};
 
-/// One path that could not be brought back, or not wholly.
+/// A path that could not be restored completely.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// Path in the snapshot; bytes, not UTF-8.
     pub path: Vec<u8>,
-    /// The kind of what went wrong.
+    /// The kind of the error.
     pub kind: ErrorKind,
-    /// What went wrong.
+    /// The error message.
     pub reason: String,
-    /// What helps in this case, if that is known.
+    /// Advice for the operator, if there is any.
     pub hint: Option<String>,
 }

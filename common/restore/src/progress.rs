@@ -1,8 +1,8 @@
-//! Counters that a restore or a verification moves while it runs, for whoever shows them.
+//! Progress counters that a restore or verification updates while it runs.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Totals and what is done of them; zero totals mean that they are not known yet.
+/// Total and completed numbers of files and bytes. A total of zero means that it is not known yet.
 #[derive(Debug, Default)]
 pub struct Progress {
     files_total: AtomicU64,
@@ -12,13 +12,13 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// (files done, files in all).
+    /// Returns the completed and total numbers of files.
     #[must_use]
     pub fn files(&self) -> (u64, u64) {
         (self.files_done.load(Relaxed), self.files_total.load(Relaxed))
     }
 
-    /// (bytes of content done, bytes in all).
+    /// Returns the completed and total numbers of content bytes.
     #[must_use]
     pub fn bytes(&self) -> (u64, u64) {
         (self.bytes_done.load(Relaxed), self.bytes_total.load(Relaxed))

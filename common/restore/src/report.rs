@@ -1,4 +1,4 @@
-//! What a restore did, and what it could not do.
+//! The report of a restore: counts of what was restored, and the problems that occurred.
 
 use crate::{RestoreError, path::shown, plan::Plan, problem::Problem};
 use holdfast_core::{ErrorKind, HasKind, limits::LISTED_PROBLEMS_MAX};
@@ -18,12 +18,12 @@ impl From<Problem> for v1::Problem {
     }
 }
 
-/// Problems: their exact number, and the first of them.
+/// The exact number of problems, and a bounded list of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Problems {
-    /// At most `limits::LISTED_PROBLEMS_MAX`.
+    /// The first problems, up to `limits::LISTED_PROBLEMS_MAX`.
     pub listed: Vec<Problem>,
-    /// All of them.
+    /// The total number of problems.
     pub count: u64,
 }
 
@@ -34,7 +34,7 @@ impl Problems {
         self.listed.truncate(LISTED_PROBLEMS_MAX);
     }
 
-    /// What helps, each advice once.
+    /// The distinct hints of the listed problems, joined into one text.
     #[must_use]
     pub fn hint(&self) -> Option<String> {
         let mut hints: Vec<&str> = Vec::new();
@@ -47,35 +47,35 @@ impl Problems {
     }
 }
 
-/// A user or group that this host does not know as the snapshot does: by that name, or at all.
+/// A user or group of the snapshot that has no account with the same name on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnerInDoubt {
-    /// A group, not a user.
+    /// Whether it is a group rather than a user.
     pub is_group: bool,
-    /// The number, which things keep.
+    /// The numeric ID, which the restored files keep.
     pub id: u32,
-    /// The name in the snapshot; empty where it has none.
+    /// The name in the snapshot; empty if it had none.
     pub name: Vec<u8>,
-    /// Whose number it is here; empty for nobody's.
+    /// The name of the local account with this ID; empty if there is none.
     pub here: Vec<u8>,
-    /// Things that have this owner now.
+    /// The number of restored entries with this owner.
     pub entries: u64,
 }
 
-/// In a sentence, for people.
+/// Formats a warning for the operator.
 impl fmt::Display for OwnerInDoubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { id, entries, .. } = self;
-        let (name, here) = (shown(&self.name), shown(&self.here));
+        let (name, local_name) = (shown(&self.name), shown(&self.here));
         let (kind, their) = if self.is_group {
             ("group", "its")
         } else {
             ("user", "their")
         };
-        match (name.is_empty(), here.is_empty()) {
+        match (name.is_empty(), local_name.is_empty()) {
             (false, false) => write!(
                 f,
-                "{kind} {name} does not exist here: {here}, with the same ID {id}, now owns {entries} of {their} \
+                "{kind} {name} does not exist here: {local_name}, with the same ID {id}, now owns {entries} of {their} \
                  files"
             ),
             (false, true) => write!(
@@ -84,56 +84,57 @@ impl fmt::Display for OwnerInDoubt {
             ),
             _ => write!(
                 f,
-                "{kind} {id} had no name: {here}, with the same ID here, now owns {entries} of {their} files"
+                "{kind} {id} had no name: {local_name}, with the same ID here, now owns {entries} of {their} files"
             ),
         }
     }
 }
 
-/// What a restore did, or in a dry run would do.
+/// What a restore did or, in a dry run, would do.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoreReport {
     /// Regular files.
     pub files: u64,
-    /// Directories, those of the snapshot only.
+    /// Directories that are part of the snapshot.
     pub dirs: u64,
     /// Symbolic links.
     pub symlinks: u64,
-    /// Fifos and devices.
+    /// FIFOs and devices.
     pub others: u64,
     /// Bytes of content.
     pub bytes: u64,
-    /// Those of them that were there already, and were neither fetched nor written.
+    /// Bytes of content that the target already had, and that were neither fetched nor written.
     pub bytes_kept: u64,
-    /// Things that were in the target and not in the snapshot, and were removed.
+    /// Entries that were deleted from the target because they are not in the snapshot.
     pub removed: u64,
-    /// Mounted file systems that were met and left alone while removing.
+    /// Mount points that were skipped during deletion.
     pub mounts_kept: u64,
-    /// Things that were left alone while removing, since the backup left them out on purpose.
+    /// Entries that were not deleted, because the backup deliberately excluded them.
     pub left_out_kept: u64,
-    /// Entries whose owner could not be restored, because only root may; no problems otherwise.
+    /// Entries whose owner was not restored, because that requires root. Not counted as problems.
     pub owners_kept: u64,
-    /// Owners that may not be the ones meant; no problems otherwise. The most frequent come first.
+    /// Owners that may be the wrong account on this host, most frequent first. Not counted as problems.
     pub owners_in_doubt: Vec<OwnerInDoubt>,
-    /// Entries without some of their extended attributes or flags, because only root may set them or the file
-    /// system of the target has none; no problems otherwise.
+    /// Entries that lack some extended attributes or flags, because setting them requires root or the target file
+    /// system does not support them. Not counted as problems.
     pub attributes_left: u64,
-    /// Entries without their mode or time, because the file system of the target refuses to set them; no problems otherwise.
+    /// Entries whose mode or time the target file system refused to set. Not counted as problems.
     pub modes_left: u64,
-    /// Deleting was asked for, and did not happen since something could not be restored.
+    /// Whether deletion was requested, but skipped because some entries could not be restored.
     pub is_delete_withheld: bool,
-    /// What was planned; none of a cluster.
+    /// The restore plan; `None` for a PostgreSQL cluster.
     pub plan: Option<Plan>,
-    /// What was left out since it gives rights on this host; no problems otherwise.
+    /// Entries or attributes that were omitted because they would grant privileges on this host. Not counted as
+    /// problems.
     pub privileges_left: Problems,
-    /// What could not be restored. Nothing is left under the name of a file that is listed here
-    /// for its content, unless it was there before: one that is rewritten in place keeps what was right, is
-    /// private, and has a time of 1970.
+    /// The entries that could not be restored. If a file's content failed, no file is left under its name unless one
+    /// existed before. A file that was being rewritten in place keeps its correct parts, is private, and has a
+    /// timestamp in 1970.
     pub problems: Problems,
 }
 
 impl RestoreReport {
-    /// Adds what another part of the same restore did.
+    /// Merges the report of another part of the same restore.
     pub(crate) fn add(&mut self, other: Self) {
         let Self {
             files,
@@ -172,7 +173,7 @@ impl RestoreReport {
         self.problems.add(problems);
     }
 
-    /// `Partial` when something could not be restored.
+    /// `Partial` if any entry could not be restored.
     #[must_use]
     pub fn kind(&self) -> Option<ErrorKind> {
         (self.problems.count > 0).then_some(ErrorKind::Partial)
@@ -184,7 +185,7 @@ impl RestoreReport {
 pub(crate) struct ProblemList(Mutex<Problems>);
 
 impl ProblemList {
-    /// Notes an error that concerns one path.
+    /// Records an error for one path.
     pub(crate) fn add(&self, path: Vec<u8>, error: &RestoreError) {
         let error = error.cause();
         self.push(Problem {
@@ -216,7 +217,7 @@ impl ProblemList {
         }
     }
 
-    /// What was collected, in the order of paths.
+    /// Takes the collected problems, sorted by path.
     pub(crate) fn take(&self) -> Problems {
         let mut problems = std::mem::take(&mut *self.0.lock());
         problems.listed.sort_by(|a, b| a.path.cmp(&b.path));
@@ -224,7 +225,7 @@ impl ProblemList {
     }
 }
 
-/// Counters of what was placed.
+/// The counters that a restore's threads share. See the fields of `RestoreReport`.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) files: AtomicU64,

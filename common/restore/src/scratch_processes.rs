@@ -1,8 +1,8 @@
-//! Database programs that run from a directory, and how they are stopped.
+//! Finds and stops the database processes that run in a scratch directory.
 //!
-//! A number in a `postmaster.pid` may be anybody's by now. So what counts is what the kernel says of a process: which program it
-//! is, and that its working directory, which a server's is its data directory, lies in ours. It is asked again through a handle
-//! that cannot become another process, and only then is it signalled.
+//! The PID in a `postmaster.pid` may have been reused, so processes are identified by their executable and their
+//! working directory in `/proc`. A server's working directory is its data directory. The check is repeated after
+//! opening a pidfd, which cannot refer to another process, and only then is the signal sent.
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
 use std::{
@@ -14,8 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What a test restore runs: the server, what starts and checks it, and those two before they have become it.
-/// On Debian, `redis-server` is a symbolic link to `redis-check-rdb`.
+/// The programs that a test restore runs: the servers, the tools that start and check them, and the two wrappers that
+/// exec them. On Debian, `redis-server` is a symbolic link to `redis-check-rdb`.
 const PROGRAMS: [&str; 9] = [
     "postgres",
     "pg_ctl",
@@ -27,13 +27,13 @@ const PROGRAMS: [&str; 9] = [
     "valkey-server",
     "valkey-check-rdb",
 ];
-/// What the kernel adds to the path of what was removed.
+/// The suffix that the kernel appends to the path of a deleted file.
 const REMOVED: &[u8] = b" (deleted)";
-/// How long a server may take to end by itself, and to be gone once it is killed.
+/// How long to wait for processes to exit after each signal.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How long stopped daemons are given to be reaped. The first process of a container may never do that.
+/// How long to wait for stopped daemons to be reaped. A container's init process may never reap them.
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks.
+/// Interval between checks for running processes.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The environment variable that holds a process's [`Mark`].
@@ -41,10 +41,10 @@ pub(crate) const MARK_VARIABLE: &str = "HOLDFAST_DRILL_MARK";
 /// The line of `/proc/PID/limits` for `RLIMIT_LOCKS`.
 const MARK_LIMIT: &str = "Max file locks";
 
-/// Identifies the descendants of the commands that were started for one directory, wherever they work.
+/// Identifies the descendants of the commands that were started for one directory, whatever their working directory.
 ///
-/// They inherit it in two ways. The soft `RLIMIT_LOCKS`, which Linux does not enforce, survives a cleared or overwritten
-/// environment. An environment variable survives the PAM session of `su`, which may reset limits.
+/// They inherit the mark in two ways. The soft `RLIMIT_LOCKS`, which Linux does not enforce, survives a cleared or
+/// overwritten environment. An environment variable survives the PAM session of `su`, which may reset limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark(pub(crate) u64);
 
@@ -75,7 +75,7 @@ impl Mark {
     }
 }
 
-/// A process as the kernel shows it.
+/// A process's executable and working directory, from `/proc`.
 #[derive(Debug)]
 struct Seen {
     pid: Pid,
@@ -85,11 +85,11 @@ struct Seen {
 
 impl Seen {
     fn of(pid: Pid) -> Option<Self> {
-        let about = PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()));
+        let proc_dir = PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()));
         Some(Self {
             pid,
-            program: fs::read_link(about.join("exe")).ok()?,
-            works_in: fs::read_link(about.join("cwd")).ok()?,
+            program: fs::read_link(proc_dir.join("exe")).ok()?,
+            works_in: fs::read_link(proc_dir.join("cwd")).ok()?,
         })
     }
 
@@ -104,13 +104,13 @@ impl Seen {
     }
 }
 
-/// Stops everything that runs from a directory: at once, as after a crash, and by force what does not obey. On a thread that may
-/// wait.
+/// Stops all database programs that run in a directory, without a clean shutdown. Those that do not exit are killed.
+/// Blocking.
 ///
 /// # Errors
-/// When something still runs.
+/// If a process is still running afterwards.
 pub fn stop(dir: &Path) -> io::Result<()> {
-    // A server takes this for an immediate stop.
+    // PostgreSQL treats SIGQUIT as an immediate shutdown.
     stop_matching(dir, Signal::QUIT, &Seen::is_from)
 }
 
@@ -123,22 +123,22 @@ pub fn stop_all(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         mark => mark?,
     };
-    let belongs = |seen: &Seen, dir: &Path| seen.works_in.starts_with(dir) || mark.is_on(seen.pid);
-    let started = running(dir, &|seen, _| mark.is_on(seen.pid))?;
+    let belongs = |process: &Seen, dir: &Path| process.works_in.starts_with(dir) || mark.is_on(process.pid);
+    let marked = running(dir, &|process, _| mark.is_on(process.pid))?;
     // For PostgreSQL, SIGTERM means waiting for its clients and writing a checkpoint.
-    stop_matching(dir, Signal::TERM, &|seen, dir| {
-        !seen.program.ends_with("postgres") && belongs(seen, dir)
+    stop_matching(dir, Signal::TERM, &|process, dir| {
+        !process.program.ends_with("postgres") && belongs(process, dir)
     })?;
     stop_matching(dir, Signal::QUIT, &belongs)?;
     // Until a daemon has been reaped, its PID file appears valid, and its other threads may still hold its ports.
-    let end = Instant::now() + REAP_TIMEOUT;
-    while Instant::now() < end && started.iter().any(|pid| test_kill_process(*pid).is_ok()) {
+    let deadline = Instant::now() + REAP_TIMEOUT;
+    while Instant::now() < deadline && marked.iter().any(|pid| test_kill_process(*pid).is_ok()) {
         thread::park_timeout(PAUSE);
     }
     Ok(())
 }
 
-/// Whether a process belongs to a directory.
+/// A predicate for whether a process belongs to a directory.
 type Matches<'m> = &'m dyn Fn(&Seen, &Path) -> bool;
 
 fn stop_matching(dir: &Path, first: Signal, matches: Matches<'_>) -> io::Result<()> {
@@ -148,18 +148,18 @@ fn stop_matching(dir: &Path, first: Signal, matches: Matches<'_>) -> io::Result<
         Err(error) => return Err(error),
     };
     for signal in [first, Signal::KILL] {
-        let end = Instant::now() + PATIENCE;
-        let mut told = BTreeSet::new();
+        let deadline = Instant::now() + PATIENCE;
+        let mut signalled = BTreeSet::new();
         loop {
             let running = running(&dir, matches)?;
             if running.is_empty() {
                 return Ok(());
             }
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 break;
             }
             for pid in running {
-                if told.insert(pid.as_raw_nonzero()) {
+                if signalled.insert(pid.as_raw_nonzero()) {
                     tell(pid, &dir, signal, matches);
                 }
             }
@@ -169,7 +169,7 @@ fn stop_matching(dir: &Path, first: Signal, matches: Matches<'_>) -> io::Result<
     Err(io::ErrorKind::TimedOut.into())
 }
 
-/// Who runs from there.
+/// The PIDs of the processes that belong to `dir`.
 fn running(dir: &Path, matches: Matches<'_>) -> io::Result<Vec<Pid>> {
     let entries = fs::read_dir("/proc")?;
     let pids = entries.filter_map(|entry| {
@@ -177,16 +177,16 @@ fn running(dir: &Path, matches: Matches<'_>) -> io::Result<Vec<Pid>> {
         Pid::from_raw(name.to_str()?.parse().ok()?)
     });
     Ok(pids
-        .filter(|pid| Seen::of(*pid).is_some_and(|seen| matches(&seen, dir)))
+        .filter(|pid| Seen::of(*pid).is_some_and(|process| matches(&process, dir)))
         .collect())
 }
 
 fn tell(pid: Pid, dir: &Path, signal: Signal, matches: Matches<'_>) {
-    // One that ended meanwhile needs no signal.
+    // A process that has already exited needs no signal.
     let Ok(handle) = pidfd_open(pid, PidfdFlags::empty()) else {
         return;
     };
-    if Seen::of(pid).is_some_and(|seen| matches(&seen, dir)) {
+    if Seen::of(pid).is_some_and(|process| matches(&process, dir)) {
         tracing::info!(pid = pid.as_raw_nonzero(), ?signal, "stopping a scratch server");
         let _ = pidfd_send_signal(handle, signal);
     }
@@ -197,18 +197,18 @@ mod tests {
     use super::*;
     use std::process::{Command, Stdio};
 
-    fn seen(program: &str, works_in: &str) -> Seen {
+    fn seen(program: &str, working_dir: &str) -> Seen {
         Seen {
             pid: Pid::INIT,
             program: program.into(),
-            works_in: works_in.into(),
+            works_in: working_dir.into(),
         }
     }
 
     #[test]
     fn only_programs_of_postgresql_in_that_directory_are_ours() {
         let dir = Path::new("/scratch/test-1");
-        for (program, works_in, is_ours) in [
+        for (program, working_dir, is_match) in [
             (
                 "/usr/lib/postgresql/15/bin/postgres",
                 "/scratch/test-1/data",
@@ -233,9 +233,9 @@ mod tests {
             ("/bin/bash", "/scratch/test-1/data", false),
         ] {
             assert_eq!(
-                seen(program, works_in).is_from(dir),
-                is_ours,
-                "{program} {works_in}"
+                seen(program, working_dir).is_from(dir),
+                is_match,
+                "{program} {working_dir}"
             );
         }
     }
@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn what_runs_there_is_stopped() {
         let dir = tempfile::tempdir().unwrap();
-        // Any program under that name will do.
+        // Any program with this name matches.
         let program = dir.path().join("postgres");
         fs::copy("/bin/sleep", &program).unwrap();
         let mut child = Command::new(&program)

@@ -1,5 +1,7 @@
-//! The directory that somebody sends a restore to: opened once, and asked where it is. Whoever owns a directory above it may put a
-//! link in its place at any moment, which would then lead root wherever that link does.
+//! Opens the target directory of a restore, and checks that it is allowed.
+//!
+//! The directory is opened once, and its real path is then read from the handle. The owner of a parent directory could
+//! replace it with a symlink at any time, and so redirect a restore that runs as root.
 
 use crate::{AllowedTargets, RestoreError, Result};
 use holdfast_fs::{Named, place_of};
@@ -13,47 +15,47 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Nobody else looks into it before everything in it has its owner and mode.
+/// Keeps other users out of a directory until everything in it has its owner and mode.
 pub(crate) const PRIVATE: Mode = Mode::RWXU;
-/// Others pass through it.
+/// Lets other users list and traverse a directory.
 pub(crate) const PASSAGE: Mode = Mode::RWXU
     .union(Mode::RGRP)
     .union(Mode::XGRP)
     .union(Mode::ROTH)
     .union(Mode::XOTH);
 
-/// Opens it. What is missing is made: of the mode `above`, and the directory itself private.
+/// Opens the directory, creating it if necessary. Missing parents get `parent_mode`; the directory itself is private.
 ///
 /// # Errors
-/// `Denied` when it lies, or would lie, in none of the allowed directories.
-pub(crate) fn make(path: &Path, above: Mode, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
+/// `Denied` if it is, or would be, outside the allowed directories.
+pub(crate) fn make(path: &Path, parent_mode: Mode, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
     let named = Named::find(path).map_err(failed("open", path))?;
     check(path, allowed, || named.place())?;
-    let made = named.make(above, PRIVATE).map_err(failed("create", path))?;
-    check(path, allowed, || place_of(&made))?;
-    Ok(made)
+    let dir = named.make(parent_mode, PRIVATE).map_err(failed("create", path))?;
+    check(path, allowed, || place_of(&dir))?;
+    Ok(dir)
 }
 
-/// Opens it if it is there.
+/// Opens the directory if it exists.
 ///
 /// # Errors
 /// As for [`make`].
 pub(crate) fn look(path: &Path, allowed: Option<&AllowedTargets>) -> Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     match fs::open(path, flags, Mode::empty()) {
-        Ok(there) => {
-            check(path, allowed, || place_of(&there))?;
-            Ok(Some(there))
+        Ok(dir) => {
+            check(path, allowed, || place_of(&dir))?;
+            Ok(Some(dir))
         }
         Err(Errno::NOENT) => Ok(None),
         Err(errno) => Err(failed("open", path)(errno.into())),
     }
 }
 
-/// Stands in for the first write in a dry run: fails if the directory could not be created or written to.
+/// Replaces the first write in a dry run: fails if the directory could not be created or written to.
 ///
 /// # Errors
-/// Those of the file system.
+/// File system errors.
 pub(crate) fn check_writable(path: &Path) -> Result<()> {
     let Some((nearest, stat)) = (path.ancestors()).find_map(|dir| Some((dir, fs::stat(dir).ok()?))) else {
         return Ok(());
@@ -73,15 +75,15 @@ pub(crate) fn check_writable(path: &Path) -> Result<()> {
 fn check(
     path: &Path,
     allowed: Option<&AllowedTargets>,
-    place: impl FnOnce() -> io::Result<PathBuf>,
+    real_path: impl FnOnce() -> io::Result<PathBuf>,
 ) -> Result<()> {
     let Some(allowed) = allowed else { return Ok(()) };
-    let place = place().map_err(failed("resolve", path))?;
-    if allowed.hold(&place) {
+    let real_path = real_path().map_err(failed("resolve", path))?;
+    if allowed.hold(&real_path) {
         return Ok(());
     }
     Err(RestoreError::NotAllowed {
-        place: place.display().to_string(),
+        place: real_path.display().to_string(),
     })
 }
 

@@ -1,4 +1,4 @@
-//! Small snapshots in real packs, for the tests of this crate.
+//! Test helpers that build small snapshots in real packs.
 
 use crate::{BlobSource, Fetched, Snapshot, StoreSource};
 use bytes::Bytes;
@@ -21,20 +21,20 @@ use std::{
 
 pub const VAULT: VaultId = VaultId([7; 16]);
 
-/// What a test wants in a tree.
+/// The description of an entry in a test tree.
 #[derive(Debug, Clone)]
 pub enum Item {
     Dir(u32, BTreeMap<Vec<u8>, Item>),
     File(u32, Vec<u8>),
     Link(Vec<u8>),
     Fifo(u32),
-    /// Something with attributes, by its inode number.
+    /// An item with an inode number and attributes.
     More(Box<Item>, u64, Attributes),
-    /// An entry as it is, for what no honest agent writes.
+    /// A literal entry, for content that an honest agent never writes.
     Raw(EntryKind),
 }
 
-/// What stands under a name in a directory that no builder makes.
+/// An entry of a hand-encoded directory node, which bypasses the builder's checks.
 #[derive(Debug, Clone)]
 pub enum Crafted {
     EmptyFile,
@@ -42,7 +42,7 @@ pub enum Crafted {
     Dir(ChunkId),
 }
 
-/// A directory of one file, whose node is this.
+/// A directory entry that points to `node` and claims to contain one file.
 pub fn dir_of(node: ChunkId) -> Item {
     Item::Raw(EntryKind::Dir {
         node,
@@ -69,7 +69,7 @@ pub fn link(target: &str) -> Item {
     Item::Link(target.as_bytes().to_vec())
 }
 
-/// Bytes that look random and are the same everywhere.
+/// Deterministic pseudo-random bytes.
 pub fn noise(seed: u8, len: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(u64::from(seed) + 1);
     let mut out = Vec::with_capacity(len + 8);
@@ -83,7 +83,7 @@ pub fn noise(seed: u8, len: usize) -> Vec<u8> {
     out
 }
 
-/// The time that a name gets: every name another one, with nanoseconds.
+/// A modification time with nanoseconds, derived from the name so that entries differ.
 pub fn mtime(name: &[u8]) -> Timestamp {
     let sum: u32 = name.iter().map(|byte| u32::from(*byte)).sum();
     Timestamp {
@@ -92,7 +92,7 @@ pub fn mtime(name: &[u8]) -> Timestamp {
     }
 }
 
-/// Collects blobs into packs.
+/// A test repository that collects blobs into packs.
 pub struct Repo {
     pub keys: Arc<VaultKeys>,
     pub signer: SigningKey,
@@ -100,9 +100,9 @@ pub struct Repo {
     data: PackWriter,
     nodes: PackWriter,
     pub packs: Vec<(PackId, Vec<u8>)>,
-    /// Where cuts are made; chunks this small make small tests of large files.
+    /// The size of file chunks. A small value makes multi-chunk files cheap to test.
     pub chunk_len: usize,
-    /// Everything is stored in two packs.
+    /// Whether every blob is stored in two packs.
     pub twice: bool,
 }
 
@@ -140,11 +140,11 @@ impl Repo {
         id
     }
 
-    /// A directory node that no builder makes: whatever names, in this order.
+    /// Encodes a directory node with arbitrary names in the given order, which the builder would refuse.
     pub fn crafted(&mut self, entries: &[(&[u8], Crafted)]) -> ChunkId {
         let mut payload = vec![1, 0, entries.len() as u8];
         let mut links = Links::default();
-        for (name, what) in entries {
+        for (name, kind) in entries {
             // Lengths are varints; these are below 2^14.
             if name.len() > 127 {
                 payload.extend([name.len() as u8 | 0x80, (name.len() >> 7) as u8]);
@@ -152,13 +152,13 @@ impl Repo {
                 payload.push(name.len() as u8);
             }
             payload.extend_from_slice(name);
-            payload.push(match what {
+            payload.push(match kind {
                 Crafted::EmptyFile => 0,
                 Crafted::Dir(_) => 1,
                 Crafted::Link(_) => 2,
             });
             payload.extend_from_slice(&[0, 0x40, 0, 0, 0, 0, 0, 0, 1]);
-            match what {
+            match kind {
                 Crafted::EmptyFile => payload.extend_from_slice(&[0, 0, 0]),
                 Crafted::Dir(id) => {
                     payload.extend_from_slice(&[0, 0]);
@@ -281,7 +281,7 @@ impl Repo {
         }
     }
 
-    /// Ends the packs and makes the root object of these trees.
+    /// Finishes the packs and encodes the root object for these trees.
     pub fn root(&mut self, snapshot: SnapshotId, trees: &[(&str, Item)]) -> Vec<u8> {
         let trees = trees
             .iter()
@@ -332,21 +332,21 @@ impl Repo {
         }
     }
 
-    /// The blob of a chunk in the first pack that has it: which pack, offset, length.
+    /// Locates a chunk's blob in the first pack that has it. Returns the pack's index, the offset and the length.
     pub fn find(&self, id: ChunkId) -> (usize, usize, usize) {
         self.packs
             .iter()
             .enumerate()
-            .find_map(|(at, (pack, bytes))| {
+            .find_map(|(index, (pack, bytes))| {
                 let directory = holdfast_repo::PackDirectory::verify(bytes, *pack, VAULT).unwrap();
                 let entry = directory.entries.into_iter().find(|entry| entry.id == id)?;
-                Some((at, entry.offset as usize, entry.len as usize))
+                Some((index, entry.offset as usize, entry.len as usize))
             })
             .unwrap()
     }
 }
 
-/// A snapshot of these trees in a store in memory.
+/// Builds a snapshot of these trees in an in-memory store.
 pub async fn snapshot(repo: &mut Repo, trees: &[(&str, Item)]) -> (Snapshot, MemStore) {
     let root = repo.root(SnapshotId([3; 16]), trees);
     let store = MemStore::new(StoreId([1; 16]), 1 << 30);
@@ -359,14 +359,14 @@ pub async fn open(repo: &Repo, root: &[u8], store: &MemStore) -> Snapshot {
     Snapshot::open(root, Arc::new(source), Arc::clone(&repo.keys)).unwrap()
 }
 
-/// What a source was asked for.
+/// The numbers of data and node blobs that were fetched.
 #[derive(Default)]
 pub struct Counts {
     pub data: AtomicUsize,
     pub nodes: AtomicUsize,
 }
 
-/// A source that counts the different blobs that it gives out in each call, by kind.
+/// A source that counts the blobs it returns, by kind.
 struct Counted {
     inner: StoreSource,
     counts: Arc<Counts>,
@@ -375,7 +375,7 @@ struct Counted {
 impl Counted {
     fn count(&self, found: &[Option<Fetched>]) {
         for (blob, _) in found.iter().flatten() {
-            // The kind stands in the blob's header.
+            // The kind is stored in the blob's header.
             let is_data = blob[7] == 1;
             let counter = if is_data {
                 &self.counts.data
@@ -415,7 +415,7 @@ pub async fn counted(repo: &mut Repo, trees: &[(&str, Item)]) -> (Snapshot, Arc<
     (opened.remove(0), counts)
 }
 
-/// Two snapshots in one store.
+/// Builds two snapshots in one store.
 pub async fn pair(
     repo: &mut Repo,
     before: &[(&str, Item)],
@@ -449,7 +449,7 @@ pub fn damage(store: &MemStore, id: &PackId, bytes: Vec<u8>) {
     store.damage(&ObjectName::pack(id), bytes.into());
 }
 
-/// Compares what lies at a path with what should: kind, content, mode, time, and nothing besides.
+/// Asserts that a path matches `item` in type, content, mode and time, and has no extra entries.
 pub fn assert_same(path: &Path, item: &Item) {
     let stat = fs::symlink_metadata(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let (item, time) = match item {
@@ -479,7 +479,7 @@ pub fn assert_same(path: &Path, item: &Item) {
             assert!(stat.is_file(), "{}", path.display());
             assert!(
                 fs::read(path).unwrap() == *content,
-                "{}: other content",
+                "{}: content differs",
                 path.display()
             );
             *mode
@@ -498,7 +498,7 @@ pub fn assert_same(path: &Path, item: &Item) {
     assert_eq!(stat.mode() & 0o7777, mode, "{}", path.display());
 }
 
-/// A file of one chunk that no one stored.
+/// A file whose only chunk was never stored.
 pub fn missing_file() -> Item {
     Item::Raw(EntryKind::File {
         size: 5,

@@ -1,4 +1,4 @@
-//! Tests on real packs in real stores.
+//! Tests of this crate that use real packs and stores.
 
 mod comparing;
 mod damage;

@@ -1,7 +1,8 @@
-//! What the first release stored opens whole: every file comes back from a store that its programs wrote, and the kit.
+//! Checks that every file can be restored from a store written by the first release, using only that store and its
+//! recovery kit.
 //!
-//! `released/` was made by agent and controller of commit 10db5cd, from data made for this: two snapshots of one source, the second
-//! one after changes within a large file. `files.txt` has what was there.
+//! The agent and controller of commit 10db5cd wrote `released/` from synthetic data. It holds two snapshots of one
+//! source, the second taken after changes within a large file. `files.txt` lists the original files.
 
 #![allow(
     clippy::unwrap_used,
@@ -21,7 +22,7 @@ use std::{
     sync::Arc,
 };
 
-/// One line for everything below a directory: kind, mode, time, names, and the hash of its content.
+/// Writes one line for each entry below `dir`: type and mode, mtime, link count, content hash and path.
 fn describe(dir: &Path, top: &Path, out: &mut String) {
     let mut entries: Vec<_> = fs::read_dir(dir)
         .unwrap()
@@ -50,10 +51,11 @@ fn describe(dir: &Path, top: &Path, out: &mut String) {
         } else {
             "special".into()
         };
-        let names = if stat.is_dir() { 1 } else { stat.nlink() };
-        // Set-user-id bits come back for the owner alone, and tests run as anybody.
+        let links = if stat.is_dir() { 1 } else { stat.nlink() };
+        // Ignore the setuid and setgid bits: they are restored only for the original owner, and tests may run as any
+        // user.
         let (mode, time, nanos) = (stat.mode() & !0o6000, stat.mtime(), stat.mtime_nsec());
-        writeln!(out, "{mode:06o} {time}.{nanos:09} {names} {content} {name}").unwrap();
+        writeln!(out, "{mode:06o} {time}.{nanos:09} {links} {content} {name}").unwrap();
         if stat.is_dir() {
             describe(&path, top, out);
         }
@@ -67,28 +69,28 @@ async fn a_store_of_the_first_release_comes_back_whole() {
     let store = DirStore::open_read_only(&released.join("store")).unwrap();
     let recovery = Recovery::open(Arc::new(store), &kit).await.unwrap();
     assert_eq!(recovery.refused(), []);
-    let mut found = String::new();
+    let mut actual = String::new();
     for snapshot in recovery.snapshots() {
-        let to = tempfile::tempdir().unwrap();
+        let target = tempfile::tempdir().unwrap();
         let opened = recovery.snapshot(snapshot.id).await.unwrap();
-        let report = restore(&opened, to.path(), RestoreOptions::default())
+        let report = restore(&opened, target.path(), RestoreOptions::default())
             .await
             .unwrap();
         assert_eq!(report.problems.listed, []);
         assert_eq!((report.files, report.bytes), (snapshot.files, snapshot.bytes));
         let tree = &snapshot.paths[0][1..];
-        writeln!(found, "snapshot {} of {}", snapshot.sequence, snapshot.source).unwrap();
-        let tree = to.path().join(std::str::from_utf8(tree).unwrap());
-        describe(&tree, &tree, &mut found);
+        writeln!(actual, "snapshot {} of {}", snapshot.sequence, snapshot.source).unwrap();
+        let tree = target.path().join(std::str::from_utf8(tree).unwrap());
+        describe(&tree, &tree, &mut actual);
     }
     let list = released.join("files.txt");
     if !list.exists() && std::env::var_os("HOLDFAST_GOLDEN_WRITE").is_some() {
-        fs::write(&list, &found).unwrap();
+        fs::write(&list, &actual).unwrap();
     }
-    let wanted = fs::read_to_string(&list).unwrap();
-    assert!(wanted.lines().count() > 20);
-    for (found, wanted) in found.lines().zip(wanted.lines()) {
-        assert_eq!(found, wanted);
+    let expected = fs::read_to_string(&list).unwrap();
+    assert!(expected.lines().count() > 20);
+    for (actual, expected) in actual.lines().zip(expected.lines()) {
+        assert_eq!(actual, expected);
     }
-    assert_eq!(found.lines().count(), wanted.lines().count());
+    assert_eq!(actual.lines().count(), expected.lines().count());
 }

@@ -3,18 +3,18 @@
 use crate::RestoreError;
 use holdfast_store::StoreError;
 
-/// Why an object cannot be used. Where there are several, the first is to be mended first.
+/// Why an object cannot be used. The variants are in the order in which the causes should be fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// The system does not hand it out; nothing is known of its content.
+    /// The operating system cannot read it, so its content is unknown.
     Unreadable,
-    /// The storage service refuses it, for example because it is archived.
+    /// The storage service refuses to return it, for example because it is archived.
     Inaccessible,
-    /// It is whole, and no admin of this kit made it.
+    /// It is intact, but was not signed by an administrator of this kit.
     OtherKit,
-    /// It ends early, or what it needs is not there.
+    /// It is truncated, or an object that it depends on is missing.
     Incomplete,
-    /// It is not what its name says.
+    /// Its content does not match its name.
     Damaged,
 }
 
@@ -30,7 +30,7 @@ impl Cause {
         }
     }
 
-    /// What such objects are.
+    /// A short description of objects with this cause.
     #[must_use]
     pub fn words(self) -> &'static str {
         match self {
@@ -41,7 +41,7 @@ impl Cause {
         }
     }
 
-    /// What helps.
+    /// Advice for the operator.
     #[must_use]
     pub fn hint(self) -> &'static str {
         match self {

@@ -1,4 +1,4 @@
-//! Why a PostgreSQL backup is not restored, or what was restored does not run.
+//! The errors of restoring a PostgreSQL backup and of starting the restored server.
 
 mod failure_log;
 pub(crate) mod program_dirs;
@@ -10,77 +10,77 @@ use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId, WalBreak};
 use space_shortfall::Lack;
 use std::path::PathBuf;
 
-/// What a server says when its WAL ends before it has seen that its target is behind it.
+/// The server's message when its WAL ends before it can confirm that the recovery target was reached.
 const QUIET: &str = "recovery ended before configured recovery target was reached";
 
-/// Refusals and contradictions; nothing was written when one of them is returned, but for those about a server that is
-/// started.
+/// Why a restore was refused, or the restored server failed. Nothing has been written, except for errors about starting
+/// the server.
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
-    /// The backup contradicts itself, or is not what an agent writes.
+    /// The backup is inconsistent, or is not in the form that an agent writes.
     #[error("this PostgreSQL backup cannot be used: {0}")]
     Bad(String),
-    /// A part of the cluster is not in it.
+    /// The backup contains part of the cluster only as a symlink.
     #[error(
         "the backup contains {path} only as a symbolic link to {target}: the link's content is missing, and a \
          server started from the backup would write there"
     )]
     MovedPart {
-        /// The link, below its tree.
+        /// The symlink's path, relative to its tree.
         path: String,
-        /// Where it leads.
+        /// The symlink's target.
         target: String,
     },
-    /// A newer version made it.
+    /// A newer version of Holdfast wrote the backup.
     #[error("this PostgreSQL backup has format version {0}, which this version of Holdfast does not support")]
     Newer(u64),
-    /// A file of the backup or of the target is not PostgreSQL's.
+    /// A file of the backup or the target is not valid for PostgreSQL.
     #[error("{what}: {source}")]
     File {
-        /// Which file.
+        /// The file.
         what: String,
-        /// What is wrong with it.
+        /// Why it is invalid.
         source: PgError,
     },
-    /// What was written for a tablespace makes no sense.
+    /// A tablespace mapping is invalid.
     #[error("{0}")]
     Mapping(String),
-    /// Two targets would lie in each other.
+    /// Two targets overlap.
     #[error("{inner} is inside {outer}: the data directory and tablespaces must not overlap")]
     Nested {
-        /// What lies within.
+        /// The inner target.
         inner: String,
-        /// What it lies in, or the same.
+        /// The target that contains or equals it.
         outer: String,
     },
     /// The data directory is not empty.
     #[error("cannot restore into {dir}: it is not empty")]
     NotEmpty {
-        /// Its path.
+        /// The data directory.
         dir: String,
     },
-    /// It holds what is no cluster and no unfinished restore.
+    /// The data directory contains neither a cluster nor an unfinished restore.
     #[error("cannot restore into {dir}: it contains neither a cluster nor an unfinished restore")]
     Foreign {
-        /// Its path.
+        /// The data directory.
         dir: String,
     },
-    /// It holds another cluster.
+    /// The data directory contains another cluster.
     #[error("cannot restore into {dir}: it belongs to cluster {theirs}, but the backup is of cluster {ours}")]
     OtherCluster {
-        /// Its path.
+        /// The data directory.
         dir: String,
-        /// Whose it is.
+        /// The system identifier of the existing cluster.
         theirs: SystemId,
-        /// Whose backup it is.
+        /// The system identifier of the backup.
         ours: SystemId,
     },
-    /// A server runs there.
+    /// A server is running in the data directory.
     #[error("cannot restore into {dir}: a server is running there (process {pid})")]
     Running {
-        /// Its path.
+        /// The data directory.
         dir: String,
-        /// The process.
+        /// The server's process ID.
         pid: i32,
     },
     /// Sessions outlived their server.
@@ -88,23 +88,23 @@ pub enum PostgresError {
         "cannot restore into {dir}: its server was killed, but some sessions are still running and may write"
     )]
     Sessions {
-        /// Its path.
+        /// The data directory.
         dir: String,
     },
-    /// A server ran there while the restore was prepared.
+    /// A server ran in the data directory while the restore was being prepared.
     #[error(
         "{dir} has changed since this restore started: a server ran there in the meantime; nothing was written"
     )]
     Changed {
-        /// Its path.
+        /// The data directory.
         dir: String,
     },
-    /// Another cluster has its WAL or a tablespace where a link leads.
+    /// A symlink points to the WAL or a tablespace of another cluster.
     #[error("{link} points to the files of {user}")]
     LinkInUse {
-        /// Its path.
+        /// The symlink's path.
         link: String,
-        /// The other cluster, in words.
+        /// A description of the other cluster.
         user: String,
     },
     /// A server was promoted before the end of its WAL.
@@ -127,7 +127,7 @@ pub enum PostgresError {
     /// The newest streamed WAL cannot be read.
     #[error("the journal tail is damaged, so the newest commits may be missing: {0}")]
     DamagedTail(String),
-    /// Two servers took one number for their timelines.
+    /// Two servers used the same timeline number.
     #[error(
         "timeline {0} in the archive is not the timeline of this backup: two recoveries or promotions used that \
          number"
@@ -136,46 +136,46 @@ pub enum PostgresError {
     /// Only the operator knows which of two timelines is production.
     #[error("two timelines have been active in parallel since {since}: {older} and {younger}")]
     SideBySide {
-        /// When the younger one began.
+        /// When the younger timeline began.
         since: String,
-        /// The one that went on, in words.
+        /// A description of the older timeline, which continued.
         older: String,
-        /// The other one.
+        /// A description of the younger timeline.
         younger: String,
     },
-    /// Nobody here has the owner's name.
+    /// This host has no account with the name of the cluster's owner.
     #[error(
         "the cluster belongs to {name}, who has no account on this host; ID {id} belongs to {other} here"
     )]
     NoAccount {
-        /// The owner.
+        /// The owner's name.
         name: String,
-        /// The owner's number where the cluster was.
+        /// The owner's ID on the source host.
         id: u32,
-        /// Who has it here.
+        /// The account that has this ID on this host.
         other: String,
     },
-    /// Another restore works there.
+    /// Another restore is running in the data directory.
     #[error("cannot restore into {dir}: another restore is running there; wait for it to finish")]
     Busy {
-        /// Its path.
+        /// The data directory.
         dir: String,
     },
-    /// Where the target is, and what is archived, do not fit.
+    /// The archived WAL does not lead to the recovery target.
     #[error("the archived WAL does not reach the target: {0}")]
     Way(PgError),
-    /// Some of the WAL on the way is not archived.
+    /// Some of the WAL needed to reach the target is not archived.
     #[error(
         "WAL needed to reach the target is not archived: {missing} (it can be replayed {})",
         until(reaches)
     )]
     WalMissing {
-        /// Which segments.
+        /// The missing segments.
         missing: String,
         /// The last segment before them.
         reaches: Option<String>,
     },
-    /// The cluster that is replaced has more WAL, which does not connect with the archive.
+    /// The replaced cluster has later WAL that does not connect with the archive.
     #[error(
         "{dir} has unarchived WAL after a gap: {segments}; the preceding WAL is missing, so this recovery would \
          end before it"
@@ -183,15 +183,15 @@ pub enum PostgresError {
     WouldLose {
         /// Its data directory.
         dir: String,
-        /// Which segments.
+        /// The segments after the gap.
         segments: String,
     },
-    /// The cluster that is replaced has these segments of another past than the archive.
+    /// These segments of the replaced cluster have diverged from the archive.
     #[error(
         "the existing cluster wrote WAL that differs from the archive, and this recovery would omit it: {0}"
     )]
     Diverged(String),
-    /// The cluster that is replaced went on along a timeline that is not archived.
+    /// The replaced cluster continued on a timeline that is not archived.
     #[error(
         "{dir} continued on timeline {timeline}, but this recovery follows timeline {follows} and would omit \
          unarchived WAL: {segments}"
@@ -199,54 +199,54 @@ pub enum PostgresError {
     OtherTimeline {
         /// Its data directory.
         dir: String,
-        /// The newest timeline there.
+        /// Its newest timeline.
         timeline: TimelineId,
-        /// The one that would be followed.
+        /// The timeline that this recovery would follow.
         follows: TimelineId,
-        /// Which segments.
+        /// The segments that would be omitted.
         segments: String,
     },
-    /// It would not fit.
+    /// There is not enough free space.
     #[error(
         "there is not enough free space; nothing was written: {}",
         space_shortfall::told(lacks)
     )]
     NoRoom {
-        /// Where.
+        /// The file systems that lack space.
         lacks: Vec<Lack>,
     },
-    /// What a timeline goes on from is not known.
+    /// A timeline's history file is not archived, so its parent is unknown.
     #[error(
         "WAL of timeline {timeline} is archived, but its history is not: without {:08X}.history this recovery \
          would end before that timeline",
         timeline.get()
     )]
     NoHistory {
-        /// The newest one.
+        /// The newest timeline.
         timeline: TimelineId,
     },
-    /// Nothing that was written since the target is archived.
+    /// No WAL that was written after the target time is archived.
     #[error("no WAL is archived for that time: {}", newest_text(newest))]
     NotThatFar {
-        /// When the newest was written.
+        /// When the newest archived WAL was written.
         newest: Option<jiff::Timestamp>,
     },
-    /// A server takes a time for reached only when a later transaction ends.
+    /// No later transaction is archived. A server considers a time reached only when a later transaction ends.
     #[error("no transaction that ended after the target is archived; {}", last_text(last))]
     NothingLater {
-        /// When the last one ended.
+        /// When the last archived transaction ended.
         last: Option<jiff::Timestamp>,
     },
-    /// No server stops before its files are consistent.
+    /// The target precedes the end of the backup. A server cannot stop before its files are consistent.
     #[error("the target is before the end of the selected backup")]
     TooEarly,
-    /// The target itself is nowhere.
+    /// The target was not found in the WAL.
     #[error("{what} is not in the WAL archived after the backup")]
     NoSuchTarget {
-        /// What was looked for.
+        /// A description of the target.
         what: String,
     },
-    /// There are no programs of the server's version on this machine.
+    /// This host lacks the server programs of the required version.
     #[error(
         "PostgreSQL {major} is not installed on this host, so the restored server was not started (searched for \
          postgres and pg_ctl in {} and on PATH)", crate::error::postgres::program_dirs::packaged(*major).join(", ")
@@ -255,7 +255,8 @@ pub enum PostgresError {
         /// The major version.
         major: u32,
     },
-    /// A server that was started ended before it had recovered. What it printed names files, settings and more: it stays on its host.
+    /// The started server exited before recovery finished. Its output contains file names and settings, so it must stay
+    /// on this host.
     #[error(
         "the restored server in {dir} exited before recovery finished{}; see {} for its full log",
         in_brackets(last_words(said)),
@@ -264,61 +265,61 @@ pub enum PostgresError {
     NotRecovered {
         /// Its data directory.
         dir: String,
-        /// Its log.
+        /// The server's log file.
         log: PathBuf,
-        /// The end of that: for whoever is on the same host.
+        /// The end of the log, for display on the same host only.
         said: String,
     },
-    /// Its directory could become another one before the server is there.
+    /// Another user could swap the data directory before the server starts.
     #[error(
         "the restored server in {dir} was not started: anyone with write access to {above} could substitute \
          another cluster"
     )]
     Replaceable {
-        /// Its data directory.
+        /// The data directory.
         dir: String,
-        /// A directory above it.
+        /// The ancestor directory that other users can write to.
         above: String,
     },
-    /// Something in a data directory that its server did not write.
+    /// A file in the data directory does not belong to the cluster's owner.
     #[error("{file} was not read: it does not belong to the cluster's owner")]
     NotTheirs {
         /// The file.
         file: String,
     },
-    /// A server would write over somebody else's tablespace.
+    /// Replay would create a tablespace in a location that is in use.
     #[error(
         "the WAL to be replayed creates tablespace {oid} in {place}, which is not empty and would be \
          overwritten; nothing was restored to {dir}"
     )]
     MakesTablespace {
-        /// Its number.
+        /// The tablespace's OID.
         oid: u32,
-        /// Where.
+        /// The tablespace's location.
         place: String,
         /// The data directory.
         dir: String,
     },
-    /// This host's configuration does not allow it.
+    /// This host's configuration does not allow a location.
     #[error("{what} would be written to {place}, which is not a restore target on this host")]
     NotAllowed {
-        /// Which part of the cluster.
+        /// The affected part of the cluster.
         what: String,
-        /// Where it would go.
+        /// The location that is not allowed.
         place: String,
     },
-    /// A tablespace's place is in use.
+    /// A tablespace's target directory is not empty.
     #[error("tablespace {name} cannot be restored to {dir}: it is not empty")]
     TablespaceNotEmpty {
         /// The tablespace.
         name: String,
-        /// Where it would go.
+        /// The target directory.
         dir: String,
     },
 }
 
-fn in_brackets(words: Option<String>) -> String {
-    words.map_or_else(String::new, |words| format!(" ({words})"))
+fn in_brackets(text: Option<String>) -> String {
+    text.map_or_else(String::new, |text| format!(" ({text})"))
 }
 
 fn until(reaches: &Option<String>) -> String {
@@ -342,23 +343,24 @@ fn last_text(last: &Option<jiff::Timestamp>) -> String {
 }
 
 impl PostgresError {
-    pub(crate) fn bad(why: impl Into<String>) -> Self {
-        Self::Bad(why.into())
+    pub(crate) fn bad(reason: impl Into<String>) -> Self {
+        Self::Bad(reason.into())
     }
 
-    /// The same error where the log is gone or elsewhere: with nothing in it but how the server ended.
+    /// The error message without the log's path, for when the log is deleted or on another host. It only says how the
+    /// server exited.
     #[must_use]
     pub fn without_log(&self) -> String {
         match self {
-            Self::NotRecovered { said, .. } => format!(
+            Self::NotRecovered { said: log_end, .. } => format!(
                 "the restored server exited before recovery finished{}",
-                in_brackets(last_words(said))
+                in_brackets(last_words(log_end))
             ),
             other => other.to_string(),
         }
     }
 
-    /// What to do about it, in terms of `holdfastctl restore`; none where the error says so itself.
+    /// Advice in terms of `holdfastctl restore`, or `None` if the message already contains it.
     #[must_use]
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self {
@@ -468,7 +470,7 @@ impl PostgresError {
                 "the restored files are complete; start the server on a host with that version, or install it \
                  and run its pg_ctl start. If the programs are in another directory, add it to PATH"
             }
-            Self::NotRecovered { said, .. } if said.contains(QUIET) => {
+            Self::NotRecovered { said: log_end, .. } if log_end.contains(QUIET) => {
                 "no transaction that ended after the target is archived, so the server cannot confirm that the \
                  target was reached: write something on the original server and switch segments (SELECT \
                  pg_switch_wal()); or, if nothing was written since, restore without the target"

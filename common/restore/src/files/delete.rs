@@ -1,10 +1,9 @@
-//! Removing what is in the restored directories and not in the snapshot.
+//! Implements `--delete`: removes the entries in the restored directories that the snapshot lacks.
 //!
-//! One walk, side by side over the snapshot's directories and those of the target, finds what is to be
-//! removed; the preview is the same walk without the removing. Only directories that are wanted whole are
-//! looked through. What is entered is entered by single names and never through a link or into another
-//! mounted file system, and a node of the snapshot that cannot be read keeps what is in its place, and all behind.
-//! What the backup left out on purpose stays too.
+//! One walk compares the snapshot's directories with the target's; the preview is the same walk without deleting. Only
+//! fully selected directories are cleaned. Directories are entered by single names, never through a symlink or into
+//! another mount. If a node of the snapshot is unreadable, the entries that it covers and all later ones in that
+//! directory are kept. Entries that the backup excluded are kept too.
 
 mod exclusions;
 pub(super) mod on_removal;
@@ -51,18 +50,18 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// Subdirectories that are noted before they are entered.
+/// Maximum number of subdirectories that are queued before they are entered.
 const BELOW_MAX: usize = 1024;
 
-/// Removes.
+/// Deletes the entries that the snapshot lacks, and stores the counts in `target`.
 pub(super) fn remove(
     opener: &mut BlobOpener,
-    parts: &[Part<'_>],
+    selected_trees: &[Part<'_>],
     target: &Target,
     options: &RestoreOptions,
 ) -> Result<()> {
     let mut cleaner = Cleaner::new(opener, &target.problems, options, Some(target));
-    cleaner.clean(parts, &target.handle()?)?;
+    cleaner.clean(selected_trees, &target.handle()?)?;
     target.counts.removed.store(cleaner.removed.count, Relaxed);
     target.counts.mounts_kept.store(cleaner.mounts, Relaxed);
     target.counts.left_out_kept.store(cleaner.left_out, Relaxed);
@@ -72,13 +71,13 @@ pub(super) fn remove(
 /// Finds what [`remove`] would remove.
 pub(super) fn preview(
     opener: &mut BlobOpener,
-    parts: &[Part<'_>],
+    selected_trees: &[Part<'_>],
     target: &OwnedFd,
     options: &RestoreOptions,
 ) -> Result<(RestoreReport, Paths)> {
     let problems = ProblemList::default();
     let mut cleaner = Cleaner::new(opener, &problems, options, None);
-    cleaner.clean(parts, target)?;
+    cleaner.clean(selected_trees, target)?;
     let report = RestoreReport {
         is_delete_withheld: cleaner.is_blocked,
         removed: cleaner.removed.count,
@@ -95,41 +94,41 @@ struct Cleaner<'c> {
     problems: &'c ProblemList,
     tell: &'c OnRemoval,
     cancel: &'c AtomicBool,
-    /// None in a preview.
+    /// `None` in a preview.
     target: Option<&'c Target>,
     removed: Paths,
-    /// A directory cannot be removed whole, and the snapshot has something else under its name.
+    /// A directory cannot be deleted completely, and the snapshot has another type of entry with its name.
     is_blocked: bool,
     mounts: u64,
-    /// Things that stay since the backup left them out.
+    /// The number of entries that are kept because the backup excluded them.
     left_out: u64,
     kept: Kept,
     excludes: &'c [String],
     lister: Lister,
 }
 
-/// A directory that is both in the snapshot and in the target, while it is looked through.
+/// A directory that exists in both the snapshot and the target, while it is being compared.
 struct Both {
     handle: OwnedFd,
     path: PathLink,
     node: ChunkId,
     wanted: Wanted,
-    /// Its flags in the snapshot.
+    /// Its inode flags in the snapshot.
     flags: u32,
-    /// Its names in the snapshot, once they were needed, if the target may take others for them.
+    /// Its names in the snapshot, loaded on first use. The inner value is `None` if the target distinguishes all names.
     twins: Option<Option<Twins>>,
     depth: usize,
     there: Listing,
-    /// Directories in both that are yet to be entered, the first one last.
+    /// Common subdirectories that remain to be entered, in reverse order.
     below: Vec<Below>,
     is_over: bool,
 }
 
-/// A directory in both, which is yet to be entered.
+/// A subdirectory that exists in both the snapshot and the target, and remains to be entered.
 struct Below {
     name: Vec<u8>,
     node: ChunkId,
-    /// The snapshot has no file in it.
+    /// Whether the snapshot has no files in it.
     is_empty: bool,
     flags: u32,
     wanted: Wanted,
@@ -141,16 +140,16 @@ struct Emptied {
     there: Listing,
     name: Vec<u8>,
     path: PathLink,
-    /// Something in it stays.
+    /// Whether an entry in it is kept.
     kept: bool,
     unlocked: Unlocked,
 }
 
-/// What became of something that is to be removed.
+/// The outcome of trying to delete an entry.
 enum Taken {
     Gone,
     Kept,
-    /// A directory, which has to be emptied first.
+    /// The entry is a directory, which must be emptied first.
     Entered(Emptied),
 }
 
@@ -177,35 +176,36 @@ impl<'c> Cleaner<'c> {
         }
     }
 
-    fn clean(&mut self, parts: &[Part<'_>], target: &OwnedFd) -> Result<()> {
-        for part in parts {
-            let is_dir = matches!(part.entry.kind, EntryKind::Dir { .. });
-            let last = match &part.place {
-                Place::Under => Some(&part.entry.name),
+    fn clean(&mut self, selected_trees: &[Part<'_>], target: &OwnedFd) -> Result<()> {
+        for selected in selected_trees {
+            let is_dir = matches!(selected.entry.kind, EntryKind::Dir { .. });
+            let top_name = match &selected.place {
+                Place::Under => Some(&selected.entry.name),
                 Place::Target | Place::Within => None,
             };
-            // The way to a tree is the operator's, and may lead over mounts; where it ends there is nothing.
+            // The ancestors of a tree belong to the operator and may cross mounts. If one is missing, there is nothing
+            // to delete.
             let (mut dir, mut path) = (target.try_clone().map_err(opening)?, PathLink::root(b"/"));
-            let mut is_there = true;
-            for name in part.way.iter().chain(last.filter(|_| is_dir)) {
+            let mut exists = true;
+            for name in selected.way.iter().chain(top_name.filter(|_| is_dir)) {
                 match open_dir(dir.as_fd(), name) {
                     Ok(next) => (dir, path) = (next, path.below(name)),
                     Err(_) => {
-                        is_there = false;
+                        exists = false;
                         break;
                     }
                 }
             }
-            self.kept = Kept::of(part, self.excludes, &path, self.problems);
-            match (&part.entry.kind, last) {
-                _ if !is_there => {}
+            self.kept = Kept::of(selected, self.excludes, &path, self.problems);
+            match (&selected.entry.kind, top_name) {
+                _ if !exists => {}
                 (EntryKind::Dir { node, .. }, _) => {
                     let top = Below {
                         name: Vec::new(),
                         node: *node,
                         is_empty: false,
-                        flags: Attributes::flags_of(&part.entry),
-                        wanted: part.wanted.clone(),
+                        flags: Attributes::flags_of(&selected.entry),
+                        wanted: selected.wanted.clone(),
                     };
                     self.tree(dir, path, top)?;
                 }
@@ -219,26 +219,28 @@ impl<'c> Cleaner<'c> {
     fn tree(&mut self, dir: OwnedFd, path: PathLink, top: Below) -> Result<()> {
         let mut stack = Vec::new();
         self.begin(dir, path, top, 1, &mut stack);
-        while let Some(both) = stack.last_mut() {
+        while let Some(common) = stack.last_mut() {
             self.check()?;
-            let Some(below) = both.below.pop() else {
-                if both.is_over {
-                    self.lister.end(stack.pop().map(|both| both.there));
+            let Some(subdir) = common.below.pop() else {
+                if common.is_over {
+                    self.lister.end(stack.pop().map(|common| common.there));
                 } else {
-                    self.look(both)?;
+                    self.look(common)?;
                 }
                 continue;
             };
-            let (path, depth) = (both.path.below(&below.name), both.depth + 1);
-            let entered = self.kept.enter(both.handle.as_fd(), &below.name, below.is_empty);
-            if both.is_over && both.below.is_empty() {
-                // Not held any longer than needed: directories may be nested deeper than files may be open.
-                self.lister.end(stack.pop().map(|both| both.there));
+            let (path, depth) = (common.path.below(&subdir.name), common.depth + 1);
+            let entered = self
+                .kept
+                .enter(common.handle.as_fd(), &subdir.name, subdir.is_empty);
+            if common.is_over && common.below.is_empty() {
+                // Close the directory early: the nesting depth may exceed the limit on open files.
+                self.lister.end(stack.pop().map(|common| common.there));
             }
             match entered {
-                Ok(dir) => self.begin(dir, path, below, depth, &mut stack),
+                Ok(dir) => self.begin(dir, path, subdir, depth, &mut stack),
                 Err(Errno::XDEV) => self.mounts += 1,
-                // A link or a file is in its place: that one is replaced, and what is behind it is not ours.
+                // A symlink or a file has this name. It will be replaced, and a symlink's target must not be touched.
                 Err(Errno::LOOP | Errno::NOTDIR | Errno::NOENT) => {}
                 Err(errno) => self.problem(&path, "enter", errno),
             }
@@ -246,7 +248,7 @@ impl<'c> Cleaner<'c> {
         Ok(())
     }
 
-    /// Begins to look through a directory that is in both.
+    /// Starts listing a common directory and pushes it on the stack.
     fn begin(
         &mut self,
         handle: OwnedFd,
@@ -265,7 +267,7 @@ impl<'c> Cleaner<'c> {
             return;
         }
         match self.lister.list(handle.as_fd()) {
-            Ok(there) => stack.push(Both {
+            Ok(listing) => stack.push(Both {
                 handle,
                 path,
                 node,
@@ -273,7 +275,7 @@ impl<'c> Cleaner<'c> {
                 flags,
                 twins: None,
                 depth,
-                there,
+                there: listing,
                 below: Vec::new(),
                 is_over: false,
             }),
@@ -281,59 +283,59 @@ impl<'c> Cleaner<'c> {
         }
     }
 
-    /// Removes what is not in the snapshot from a directory, and notes the directories that are in both, until
-    /// there are enough of those.
-    fn look(&mut self, both: &mut Both) -> Result<()> {
-        let mut known = Search::new(both.node);
-        while both.below.len() < BELOW_MAX {
+    /// Deletes the entries of a directory that the snapshot lacks, and queues common subdirectories until the queue is
+    /// full.
+    fn look(&mut self, common: &mut Both) -> Result<()> {
+        let mut snapshot_entries = Search::new(common.node);
+        while common.below.len() < BELOW_MAX {
             self.check()?;
-            let found = match self.lister.next(&mut both.there, both.handle.as_fd()) {
+            let found = match self.lister.next(&mut common.there, common.handle.as_fd()) {
                 Ok(Some(found)) => found,
                 Ok(None) => {
-                    both.is_over = true;
+                    common.is_over = true;
                     break;
                 }
                 Err(errno) => {
-                    self.problem(&both.path, "list", errno);
-                    both.is_over = true;
+                    self.problem(&common.path, "list", errno);
+                    common.is_over = true;
                     break;
                 }
             };
-            // Restores tidy these up themselves, and one may wait for its name.
+            // Restores clean up their own temporary files, and this one may be waiting for its final name.
             if !found.is_dir && is_temporary(&found.name) {
                 continue;
             }
-            let entry = known.take(self.opener, &found.name).and_then(|entry| {
-                entry.map_or_else(|| self.twin(both, &found.name), |entry| Ok(Some(entry)))
+            let entry = snapshot_entries.take(self.opener, &found.name).and_then(|entry| {
+                entry.map_or_else(|| self.twin(common, &found.name), |entry| Ok(Some(entry)))
             });
             let entry = match entry {
                 Ok(entry) => entry,
-                // What else is there stays: the snapshot may have it.
+                // Keep the remaining entries, because the snapshot may contain them.
                 Err(error) if error.is_local() => {
-                    self.problems.add(both.path.path(), &error);
-                    both.is_over = true;
+                    self.problems.add(common.path.path(), &error);
+                    common.is_over = true;
                     break;
                 }
                 Err(error) => return Err(error),
             };
-            let wanted = both
+            let wanted = common
                 .wanted
                 .below(entry.as_ref().map_or(&found.name, |entry| &entry.name));
             let flags = entry.as_ref().map_or(0, Attributes::flags_of);
-            let is_left_out = entry.as_ref().is_some_and(|entry| entry.left_out().is_some());
-            if is_left_out && wanted.is_some() {
-                // An empty one may have been made just now.
-                self.left_out += u64::from(!is_empty_dir(both.handle.as_fd(), &found.name));
+            let is_excluded = entry.as_ref().is_some_and(|entry| entry.left_out().is_some());
+            if is_excluded && wanted.is_some() {
+                // Do not count an empty directory, which this restore may just have created.
+                self.left_out += u64::from(!is_empty_dir(common.handle.as_fd(), &found.name));
                 continue;
             }
-            let dir = both.handle.as_fd();
+            let dir = common.handle.as_fd();
             match (entry.map(|entry| entry.kind), wanted) {
-                (None, Some(Wanted::All)) if both.wanted.is_whole() => {
-                    self.remove(dir, both.flags, found, &both.path)?
+                (None, Some(Wanted::All)) if common.wanted.is_whole() => {
+                    self.remove(dir, common.flags, found, &common.path)?
                 }
                 (None, _) => {}
                 (Some(EntryKind::Dir { node, files, .. }), Some(wanted)) if found.is_dir => {
-                    both.below.push(Below {
+                    common.below.push(Below {
                         name: found.name,
                         node,
                         is_empty: files == 0,
@@ -341,21 +343,21 @@ impl<'c> Cleaner<'c> {
                         wanted,
                     });
                 }
-                // The snapshot has something else there, which finds no place while there is a directory.
+                // The snapshot has another type of entry here, which cannot be restored while the directory exists.
                 (Some(_), Some(Wanted::All)) if found.is_dir => {
-                    self.make_way(dir, both.flags, &found.name, &both.path)?
+                    self.make_way(dir, common.flags, &found.name, &common.path)?
                 }
                 _ => {}
             }
         }
-        both.below.reverse();
+        common.below.reverse();
         Ok(())
     }
 
-    /// Removes a directory where a tree has something else.
+    /// Deletes a directory whose name the snapshot uses for another type of entry.
     fn make_way(&mut self, dir: BorrowedFd<'_>, flags: u32, name: &[u8], path: &PathLink) -> Result<()> {
         let is_dir = lookup::stat(dir, name).is_some_and(|stat| lookup::kind(&stat) == FileType::Directory);
-        let kept = self.mounts + self.left_out;
+        let kept_before = self.mounts + self.left_out;
         if is_dir {
             self.remove(
                 dir,
@@ -367,7 +369,7 @@ impl<'c> Cleaner<'c> {
                 path,
             )?;
         }
-        if self.mounts + self.left_out > kept {
+        if self.mounts + self.left_out > kept_before {
             self.is_blocked = true;
             let reason = "a directory with this name contains files that the backup excludes: move it away";
             self.problems
@@ -376,29 +378,36 @@ impl<'c> Cleaner<'c> {
         Ok(())
     }
 
-    /// The snapshot's entry that a name of the target stands for although it is spelled otherwise, as where case is ignored.
-    fn twin(&mut self, both: &mut Both, name: &[u8]) -> Result<Option<Entry>> {
-        let dir = both.handle.as_fd();
-        if both.twins.is_none() {
-            let mut twins = Twins::of(dir);
-            if let Some(twins) = &mut twins {
-                entries(self.opener, both.node, 1, &mut |entry| twins.add(&entry.name))?;
-                if twins.is_full() && ignores_case(dir) != Some(false) {
+    /// The snapshot entry that the target treats as equal to `name` despite a different spelling, for example because
+    /// it ignores case.
+    fn twin(&mut self, common: &mut Both, name: &[u8]) -> Result<Option<Entry>> {
+        let dir = common.handle.as_fd();
+        if common.twins.is_none() {
+            let mut collisions = Twins::of(dir);
+            if let Some(collisions) = &mut collisions {
+                entries(self.opener, common.node, 1, &mut |entry| {
+                    collisions.add(&entry.name)
+                })?;
+                if collisions.is_full() && ignores_case(dir) != Some(false) {
                     return Err(RestoreError::io(
                         "distinguish the names in",
-                        shown(&both.path.path()),
+                        shown(&common.path.path()),
                         Errno::FBIG,
                     ));
                 }
             }
-            both.twins = Some(twins);
+            common.twins = Some(collisions);
         }
-        let twins = both.twins.as_mut().and_then(Option::as_mut);
-        let twin = twins.and_then(|twins| twins.find(Some(dir), name, || ignores_case(dir).unwrap_or(true)));
-        twin.map_or(Ok(None), |twin| child(self.opener, both.node, &twin))
+        let collisions = common.twins.as_mut().and_then(Option::as_mut);
+        let equivalent = collisions
+            .and_then(|collisions| collisions.find(Some(dir), name, || ignores_case(dir).unwrap_or(true)));
+        equivalent.map_or(Ok(None), |equivalent| {
+            child(self.opener, common.node, &equivalent)
+        })
     }
 
-    /// Removes something from a restored directory that has these flags, and gives its name to what waits for it.
+    /// Deletes an entry from a restored directory that has these inode flags, and gives its name to a waiting
+    /// replacement.
     fn remove(&mut self, dir: BorrowedFd<'_>, flags: u32, found: DirEntry, path: &PathLink) -> Result<()> {
         let Some(target) = self.target else {
             return self.remove_all(dir, found, path);
@@ -411,7 +420,7 @@ impl<'c> Cleaner<'c> {
         })
     }
 
-    /// Removes one thing with everything in it, deepest first, but nothing that is mounted in it.
+    /// Deletes an entry recursively, deepest first. Mounts inside it are kept.
     fn remove_all(&mut self, dir: BorrowedFd<'_>, found: DirEntry, path: &PathLink) -> Result<()> {
         let mut stack: Vec<Emptied> = Vec::new();
         if let Taken::Entered(entered) = self.take(dir, found, path) {
@@ -443,7 +452,7 @@ impl<'c> Cleaner<'c> {
             let Some(done) = stack.pop() else { break };
             let Emptied {
                 handle,
-                there,
+                there: listing,
                 name,
                 path,
                 kept,
@@ -451,31 +460,32 @@ impl<'c> Cleaner<'c> {
             } = done;
             unlocked.lock(handle.as_fd());
             drop(handle);
-            self.lister.end(Some(there));
-            let above = stack.last().map_or(dir, |above| above.handle.as_fd());
-            let removed = !kept && self.unlink(above, &name, &path, true);
-            if !removed && let Some(above) = stack.last_mut() {
-                above.kept = true;
+            self.lister.end(Some(listing));
+            let parent = stack.last().map_or(dir, |parent| parent.handle.as_fd());
+            let removed = !kept && self.unlink(parent, &name, &path, true);
+            if !removed && let Some(parent) = stack.last_mut() {
+                parent.kept = true;
             }
         }
         Ok(())
     }
 
-    /// Removes something that is no directory, or enters one to be emptied.
-    fn take(&mut self, dir: BorrowedFd<'_>, found: DirEntry, above: &PathLink) -> Taken {
+    /// Deletes a non-directory, or enters a directory so that it can be emptied.
+    fn take(&mut self, dir: BorrowedFd<'_>, found: DirEntry, parent: &PathLink) -> Taken {
         let DirEntry { name, is_dir } = found;
-        let path = above.below(&name);
+        let path = parent.below(&name);
         if is_mount(dir, &name) {
             self.mounts += 1;
             return Taken::Kept;
         }
-        // Sockets are in no snapshot, and what file systems, NAS and Holdfast keep for themselves is not missed by one.
-        let is_nobodys = if is_dir {
+        // Snapshots never contain sockets, or the private directories of file systems, NAS devices and Holdfast. Keep
+        // them.
+        let is_never_backed_up = if is_dir {
             is_foreign(OsStr::from_bytes(&name)) || is_own(dir, &name)
         } else {
             is_socket(dir, &name)
         };
-        if is_nobodys || self.kept.has(&path, is_dir) {
+        if is_never_backed_up || self.kept.has(&path, is_dir) {
             self.left_out += 1;
             return Taken::Kept;
         }
@@ -491,20 +501,20 @@ impl<'c> Cleaner<'c> {
             return if gone { Taken::Gone } else { Taken::Kept };
         }
         let entered = open_dir_of_same_mount(dir, &name).and_then(|handle| {
-            // A subvolume that the snapshot does not know, perhaps a snapshot itself: that is nothing to be emptied.
+            // A subvolume that the snapshot does not contain, possibly a file system snapshot. It must not be emptied.
             if fs::fstat(&handle)?.st_dev != fs::fstat(dir)?.st_dev {
                 return Err(Errno::XDEV);
             }
             Ok((self.lister.list(handle.as_fd())?, handle))
         });
         match entered {
-            Ok((there, handle)) => Taken::Entered(Emptied {
+            Ok((listing, handle)) => Taken::Entered(Emptied {
                 unlocked: self
                     .target
                     .map(|_| Unlocked::dir(handle.as_fd(), 0))
                     .unwrap_or_default(),
                 handle,
-                there,
+                there: listing,
                 name,
                 path,
                 kept: false,
@@ -520,7 +530,7 @@ impl<'c> Cleaner<'c> {
         }
     }
 
-    /// Whether it is gone, or would be.
+    /// Deletes one entry. Returns whether it is gone or, in a preview, would be.
     fn unlink(&mut self, dir: BorrowedFd<'_>, name: &[u8], path: &PathLink, is_dir: bool) -> bool {
         if self.target.is_some() {
             let flags = if is_dir {
@@ -566,16 +576,16 @@ fn opening(source: std::io::Error) -> RestoreError {
     }
 }
 
-/// Whether something is mounted under that name, which the preview must know as well as the effect.
+/// Whether a file system is mounted at this name. The preview and the actual deletion must both detect this.
 pub(crate) fn is_mount(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     fs::statx(dir, name, flags, StatxFlags::TYPE)
         .is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// A mount is not asked: it may hang.
-fn is_empty_dir(above: BorrowedFd<'_>, name: &[u8]) -> bool {
-    let entries = open_dir_of_same_mount(above, name).and_then(fs::Dir::new);
+/// Whether the entry is an empty directory. A mount is not opened, because it may hang.
+fn is_empty_dir(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
+    let entries = open_dir_of_same_mount(parent, name).and_then(fs::Dir::new);
     entries.is_ok_and(|mut entries| {
         entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")))
     })

@@ -1,4 +1,4 @@
-//! A directory below the target, held open while things are put into it.
+//! An open directory in the restore target, and the operations that create entries in it.
 
 use super::{
     leftovers, lookup,
@@ -30,55 +30,55 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-/// Private until its content and then its attributes are there.
+/// A new directory is private until its content and then its attributes are restored.
 const MODE_MEANWHILE: Mode = Mode::RWXU;
-/// Mode of directories that only lead to a tree; the snapshot knows nothing of them.
+/// The mode of ancestor directories for which the snapshot records nothing.
 const MODE_PASSAGE: Mode = Mode::RWXU
     .union(Mode::RGRP)
     .union(Mode::XGRP)
     .union(Mode::ROTH)
     .union(Mode::XOTH);
 
-/// What has a name was written since the plan, and does not give way.
+/// Sentinel error: the existing entry was modified after the plan was made, and must not be replaced.
 const CHANGED: Errno = Errno::ALREADY;
-/// Bytes of a name that are kept in the name under which it is set aside.
+/// Maximum number of bytes of the original name that the name of a displaced entry retains.
 const DISPLACED_NAME_MAX: usize = 180;
 
-/// The last one to let go of a directory sets its attributes: then nothing is put into it any more,
-/// which would change its times.
+/// An open directory in the target. Its attributes are set when the last reference is dropped, because adding entries
+/// would change its times.
 pub(super) struct Dir {
     handle: OwnedFd,
     pub(super) path: PathLink,
-    /// So many names of its path lead to the target, the others from there to it.
+    /// The number of leading components of `path` that correspond to the target itself.
     above: usize,
     attributes: Option<Attributes>,
-    /// This restore made it: nothing is in the way there.
+    /// Whether this restore created the directory, so that it has no conflicting entries.
     is_new: bool,
-    /// All of it is wanted, so that nothing in it was asked for by name.
+    /// Whether the entire directory is selected, so that none of its entries was requested by name.
     is_whole: bool,
     unlocked: Unlocked,
     twins: Option<Mutex<Twins>>,
-    /// Parts of large files that earlier restores left.
+    /// The names of incomplete large files that earlier restores left here.
     pub(super) partials: Vec<Vec<u8>>,
     pub(super) target: Arc<Target>,
 }
 
 impl Dir {
-    /// The target itself, as the directory of a tree if it takes that one's content.
-    /// Where only a part of that is wanted, what was there keeps its attributes.
-    pub(super) fn of_target(target: &Arc<Target>, part: &Part<'_>) -> Result<Arc<Self>> {
+    /// Opens the target itself. It acts as the tree's top directory if it receives the tree's content. An existing
+    /// target keeps its attributes if the tree is only partly selected.
+    pub(super) fn of_target(target: &Arc<Target>, selected: &Part<'_>) -> Result<Arc<Self>> {
         let mut dir = Self::held(
             target.handle()?,
-            (PathLink::root(&part.base), names(&part.base).len()),
+            (PathLink::root(&selected.base), names(&selected.base).len()),
             target,
         );
-        dir.is_whole = part.place != Place::Under && part.wanted.is_whole();
-        if part.place != Place::Under && part.way.is_empty() {
+        dir.is_whole = selected.place != Place::Under && selected.wanted.is_whole();
+        if selected.place != Place::Under && selected.way.is_empty() {
             target.counts.dirs.fetch_add(1, Relaxed);
             dir.unlocked = Unlocked::dir(dir.fd(), 0);
         }
-        if part.place == Place::Target && (dir.is_whole || !target.in_place) {
-            let attributes = Attributes::from(&part.entry);
+        if selected.place == Place::Target && (dir.is_whole || !target.in_place) {
+            let attributes = Attributes::from(&selected.entry);
             if !target.is_cluster {
                 attributes.set_meanwhile(dir.fd(), target);
             }
@@ -87,12 +87,12 @@ impl Dir {
         Ok(dir.found())
     }
 
-    fn held(handle: OwnedFd, (path, above): (PathLink, usize), target: &Arc<Target>) -> Self {
+    fn held(handle: OwnedFd, (path, base_depth): (PathLink, usize), target: &Arc<Target>) -> Self {
         target.open_dirs.fetch_add(1, Relaxed);
         Self {
             handle,
             path,
-            above,
+            above: base_depth,
             attributes: None,
             is_new: false,
             is_whole: false,
@@ -103,7 +103,8 @@ impl Dir {
         }
     }
 
-    /// One that may have been there before: without what earlier restores left in it.
+    /// Finishes opening a directory that may have existed before, and removes the leftovers of earlier restores from
+    /// it.
     fn found(mut self) -> Arc<Self> {
         self.target.note_file_system(self.fd());
         self.twins = Twins::of(self.fd()).map(Mutex::new);
@@ -113,15 +114,15 @@ impl Dir {
         Arc::new(self)
     }
 
-    /// Whether an entry is restored here, by the same rules that made the plan. A conflict is noted.
+    /// Whether an entry is restored here, by the same rules that the plan used. A conflict is reported as a problem.
     pub(super) fn admits(&self, entry: &Entry) -> bool {
         let (target, name) = (&self.target, &entry.name);
-        let twin = self.twins.as_ref().and_then(|twins| {
-            let mut twins = twins.lock();
-            twins.add(name);
-            twins.find(Some(self.fd()), name, || self.ignores_case())
+        let collision = self.twins.as_ref().and_then(|collisions| {
+            let mut collisions = collisions.lock();
+            collisions.add(name);
+            collisions.find(Some(self.fd()), name, || self.ignores_case())
         });
-        let step = match twin {
+        let step = match collision {
             Some(first) => Step::Refuse(Conflict::Twin(first)),
             None if self.is_new || !target.in_place || target.is_cluster => Step::Create,
             None => lookup::step(self.fd(), entry, !self.is_whole, target.rules).0,
@@ -132,7 +133,7 @@ impl Dir {
         matches!(step, Step::Create | Step::Merge | Step::Replace { .. })
     }
 
-    /// Tried with a file of our own, which nobody renames meanwhile.
+    /// Whether the directory ignores case. It probes with a file of its own, which no other process renames meanwhile.
     fn ignores_case(&self) -> bool {
         let probe = self.target.temporary_name();
         if self.create_new(&probe).is_err() {
@@ -144,26 +145,27 @@ impl Dir {
     }
 
     pub(super) fn refuse(&self, name: &[u8], conflict: &Conflict) {
-        let place = format!(
+        let host_path = format!(
             "{}/{}",
             self.target.shown.trim_end_matches('/'),
             shown(&self.way_to(name))
         );
         self.target
             .problems
-            .push(conflict.problem(self.path.path_of(name), &place));
+            .push(conflict.problem(self.path.path_of(name), &host_path));
     }
 
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.handle.as_fd()
     }
 
-    /// The path that leads from the target to a name in it.
+    /// The path of an entry in this directory, relative to the target.
     pub(super) fn way_to(&self, name: &[u8]) -> Vec<u8> {
         names(&self.path.path_of(name)).split_off(self.above).join(&b'/')
     }
 
-    /// A directory that only leads to a tree, and whether it is new. One that is there is used as it is; a link is refused.
+    /// Opens or creates an ancestor directory of a tree, and returns whether it is new. An existing directory is used
+    /// unchanged; a symlink is refused.
     pub(super) fn passage(&self, name: &[u8]) -> Result<(Arc<Self>, bool)> {
         let is_new = match fs::mkdirat(self.fd(), name, MODE_PASSAGE) {
             Ok(()) => true,
@@ -172,24 +174,25 @@ impl Dir {
         };
         let handle = open_dir(self.fd(), name).map_err(|errno| self.failed("enter", name, errno))?;
         if is_new {
-            // This process' umask keeps others out, who own what lies below. Some file systems have no modes.
+            // The umask may lock out the owners of the files below. Errors are ignored, because some file systems have
+            // no modes.
             let _ = fs::fchmod(&handle, MODE_PASSAGE);
         }
         let path = (self.path.below(name), self.above);
         Ok((Self::held(handle, path, &self.target).found(), is_new))
     }
 
-    /// A directory of the snapshot, made, or merged with one that is there. Where only a part of it is wanted, one that is there
-    /// keeps its attributes.
-    pub(super) fn enter(&self, entry: &Entry, path: PathLink, is_whole: bool) -> Result<Arc<Self>> {
+    /// Creates a directory of the snapshot, or merges it with an existing one. An existing directory keeps its
+    /// attributes if it is only partly selected.
+    pub(super) fn enter(&self, entry: &Entry, path: PathLink, is_fully_selected: bool) -> Result<Arc<Self>> {
         let name = &entry.name;
-        let mut made = fs::mkdirat(self.fd(), name, MODE_MEANWHILE);
-        if made == Err(Errno::EXIST) && self.target.replace && !self.holds_dir(name) {
-            // A file or a link where the snapshot has a directory.
+        let mut created = fs::mkdirat(self.fd(), name, MODE_MEANWHILE);
+        if created == Err(Errno::EXIST) && self.target.replace && !self.holds_dir(name) {
+            // A file or a symlink exists where the snapshot has a directory.
             self.displace(name).map_err(|e| self.failed("replace", name, e))?;
-            made = fs::mkdirat(self.fd(), name, MODE_MEANWHILE);
+            created = fs::mkdirat(self.fd(), name, MODE_MEANWHILE);
         }
-        match made {
+        match created {
             Ok(()) => {}
             // An otherwise empty target may have `lost+found`, and so may the snapshot.
             Err(Errno::EXIST) if self.target.replace || name[..] == *holdfast_postgres::LOST_AND_FOUND => {}
@@ -199,8 +202,8 @@ impl Dir {
         let target = &self.target;
         target.counts.dirs.fetch_add(1, Relaxed);
         let mut dir = Self::held(handle, (path, self.above), target);
-        (dir.is_new, dir.is_whole) = (made.is_ok(), is_whole);
-        let is_replaced = is_whole && target.rules.if_exists == IfExists::Replace;
+        (dir.is_new, dir.is_whole) = (created.is_ok(), is_fully_selected);
+        let is_replaced = is_fully_selected && target.rules.if_exists == IfExists::Replace;
         dir.attributes = (is_replaced || dir.is_new || !target.in_place).then(|| Attributes::from(entry));
         if let Some(attributes) = dir.attributes.as_ref().filter(|_| !is_replaced) {
             attributes.set_meanwhile(dir.fd(), target);
@@ -213,7 +216,7 @@ impl Dir {
         Ok(dir.found())
     }
 
-    /// Frees a name for a directory. What has it stays beside it, under a name that people see, until everything is restored.
+    /// Frees a name for a directory. The existing entry is kept under a visible name until everything is restored.
     fn displace(&self, name: &[u8]) -> rustix::io::Result<()> {
         if self.target.is_cluster || !self.target.in_place {
             return fs::unlinkat(self.fd(), name, AtFlags::empty());
@@ -235,22 +238,23 @@ impl Dir {
         Ok(())
     }
 
-    /// Asked at the last moment before something gives way: fetching takes time, and so does a person who reads the plan.
+    /// Fails if the existing entry must be kept. Called just before it is replaced, because fetching data and
+    /// confirming the plan take time.
     fn check_unchanged(&self, name: &[u8]) -> rustix::io::Result<()> {
         let target = &self.target;
-        let is_kept = |there| target.rules.if_exists == IfExists::Keep || target.began.precedes(&there);
+        let is_kept = |existing| target.rules.if_exists == IfExists::Keep || target.began.precedes(&existing);
         if target.rewrite && !target.is_cluster && lookup::try_stat(self.fd(), name)?.is_some_and(is_kept) {
             return Err(CHANGED);
         }
         Ok(())
     }
 
-    /// Whether something gives way to a file of that name, which must then be on disk first.
+    /// Whether a file with this name replaces an existing entry, and must therefore be synced first.
     pub(super) fn replaces(&self, name: &[u8]) -> bool {
         self.target.in_place && !self.target.is_cluster && !self.is_new && self.has(name)
     }
 
-    /// Whether anything has that name.
+    /// Whether an entry with this name exists.
     pub(super) fn has(&self, name: &[u8]) -> bool {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
         !matches!(fs::statat(self.fd(), name, flags), Err(Errno::NOENT))
@@ -261,24 +265,24 @@ impl Dir {
             .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory)
     }
 
-    /// A new file for content, and the temporary name that it has where it will replace something.
+    /// Creates a file for restored content. It gets a temporary name, which is returned, if it may replace an entry.
     pub(super) fn create_file(&self, name: &[u8]) -> Result<(OwnedFd, Option<Vec<u8>>)> {
         let temporary = self.target.replace.then(|| self.target.temporary_name());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
-        let now = temporary.as_deref().unwrap_or(name);
-        let file = open_below(self.fd(), now, flags, Mode::RUSR | Mode::WUSR)
+        let current_name = temporary.as_deref().unwrap_or(name);
+        let file = open_below(self.fd(), current_name, flags, Mode::RUSR | Mode::WUSR)
             .map_err(|errno| self.failed("create", name, errno))?;
         Ok((file, temporary))
     }
 
-    /// A new file, where nothing is.
+    /// Creates a file, and fails if the name exists.
     pub(super) fn create_new(&self, name: &[u8]) -> rustix::io::Result<OwnedFd> {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
         open_below(self.fd(), name, flags, Mode::RUSR | Mode::WUSR)
     }
 
-    /// Gives something with these flags its final name, and returns the name that it has now: where a directory is to be deleted for it, it
-    /// waits for that.
+    /// Renames a temporary entry with these inode flags to its final name, and returns its current name. If a directory
+    /// must be deleted first, the rename is deferred.
     pub(super) fn settle<'n>(
         &self,
         temporary: Option<&'n [u8]>,
@@ -305,7 +309,7 @@ impl Dir {
                 let old = holdfast_fs::open_file(self.fd(), name).map_err(|_| Errno::PERM)?;
                 let unlocked = Unlocked::flags(old.as_fd(), target.trusted(flags));
                 let renamed = rename();
-                // It may have other names, or have kept this one.
+                // The old file may have other hard links, or the rename may have failed.
                 if fs::fstat(&old).is_ok_and(|stat| stat.st_nlink > 0) {
                     unlocked.lock(old.as_fd());
                 }
@@ -316,7 +320,8 @@ impl Dir {
         Ok(name)
     }
 
-    /// Gives a whole file its name, and then what would have forbidden that: its flags, and its further names.
+    /// Gives a complete file its final name. Then creates its other hard links and sets its flags, which could have
+    /// prevented the rename.
     pub(super) fn commit(
         self: &Arc<Self>,
         file: BorrowedFd<'_>,
@@ -324,12 +329,14 @@ impl Dir {
         name: &[u8],
         attributes: &Attributes,
     ) -> Result<()> {
-        let now = self
+        let current_name = self
             .settle(temporary, name, attributes.flags)
             .map_err(|errno| self.failed("replace", name, errno))?;
         if attributes.link.is_some() {
-            self.target.links.made(self, now, attributes, fs::fstat(file));
-        } else if now == name {
+            self.target
+                .links
+                .made(self, current_name, attributes, fs::fstat(file));
+        } else if current_name == name {
             attributes.set_flags(file, &self.target);
         }
         Ok(())
@@ -341,10 +348,10 @@ impl Dir {
         }
     }
 
-    /// A link, fifo or device.
+    /// Creates a symlink, FIFO or device.
     pub(super) fn make_special(self: &Arc<Self>, entry: &Entry) -> Result<()> {
         let temporary = self.target.replace.then(|| self.target.temporary_name());
-        let now = temporary.as_deref().unwrap_or(&entry.name);
+        let current_name = temporary.as_deref().unwrap_or(&entry.name);
         let mode = Mode::RUSR | Mode::WUSR;
         let (kind, device) = match &entry.kind {
             EntryKind::Symlink { .. } => (FileType::Symlink, 0),
@@ -355,21 +362,21 @@ impl Dir {
                 return Err(self.failed("create", &entry.name, Errno::INVAL));
             }
         };
-        let made = match &entry.kind {
-            EntryKind::Symlink { target } => fs::symlinkat(&target[..], self.fd(), now),
-            _ => fs::mknodat(self.fd(), now, kind, mode, device),
+        let created = match &entry.kind {
+            EntryKind::Symlink { target } => fs::symlinkat(&target[..], self.fd(), current_name),
+            _ => fs::mknodat(self.fd(), current_name, kind, mode, device),
         };
-        made.map_err(|errno| self.failed("create", &entry.name, errno))?;
+        created.map_err(|errno| self.failed("create", &entry.name, errno))?;
         let attributes = Attributes::from(entry);
-        let now = attributes
-            .set_at(self.fd(), now, kind, &self.target)
-            .map(|left| self.note_left(&entry.name, left))
+        let current_name = attributes
+            .set_at(self.fd(), current_name, kind, &self.target)
+            .map(|attribute_problem| self.note_left(&entry.name, attribute_problem))
             .map_err(|errno| self.failed("set the attributes of", &entry.name, errno))
             .and_then(|()| {
                 self.settle(temporary.as_deref(), &entry.name, 0)
                     .map_err(|errno| self.failed("replace", &entry.name, errno))
             })
-            .inspect_err(|_| self.remove(now))?;
+            .inspect_err(|_| self.remove(current_name))?;
         let count = if kind == FileType::Symlink {
             &self.target.counts.symlinks
         } else {
@@ -377,27 +384,28 @@ impl Dir {
         };
         count.fetch_add(1, Relaxed);
         if attributes.link.is_some() {
-            let stat = fs::statat(self.fd(), now, AtFlags::SYMLINK_NOFOLLOW);
-            self.target.links.made(self, now, &attributes, stat);
+            let stat = fs::statat(self.fd(), current_name, AtFlags::SYMLINK_NOFOLLOW);
+            self.target.links.made(self, current_name, &attributes, stat);
         }
         Ok(())
     }
 
-    /// Sets what an entry has besides its content and its flags.
+    /// Sets all attributes of an entry except its inode flags.
     pub(super) fn set_attributes(
         &self,
         file: BorrowedFd<'_>,
         name: &[u8],
         attributes: &Attributes,
     ) -> Result<()> {
-        let left = attributes.set(file, &self.target);
-        let left = left.map_err(|errno| self.failed("set the attributes of", name, errno))?;
-        self.note_left(name, left);
+        let attribute_problem = attributes.set(file, &self.target);
+        let attribute_problem =
+            attribute_problem.map_err(|errno| self.failed("set the attributes of", name, errno))?;
+        self.note_left(name, attribute_problem);
         Ok(())
     }
 
-    fn note_left(&self, name: &[u8], left: Option<String>) {
-        if let Some(reason) = left {
+    fn note_left(&self, name: &[u8], attribute_problem: Option<String>) {
+        if let Some(reason) = attribute_problem {
             self.target
                 .add_problem(self.path.path_of(name), ErrorKind::Io, reason);
         }
@@ -412,7 +420,8 @@ impl Dir {
         }
     }
 
-    /// [`Self::problem`] of an entry that is not made, so that further names of it do not wait.
+    /// Like [`Self::report_or_abort`], for an entry that was not created. Also releases the hard links that wait for
+    /// it.
     pub(super) fn give_up(&self, entry: &Entry, error: RestoreError) -> Result<()> {
         if let Some(key) = LinkKey::of(entry) {
             self.target.links.failed(key);
@@ -420,7 +429,7 @@ impl Dir {
         self.problem(&entry.name, error)
     }
 
-    /// Notes an error of one entry and goes on, or gives it back when going on makes no sense.
+    /// Records an error that affects only one entry. Returns any other error, which aborts the restore.
     pub(super) fn problem(&self, name: &[u8], error: RestoreError) -> Result<()> {
         if error.is_local() {
             self.target.problems.add(self.path.path_of(name), &error);
@@ -437,9 +446,9 @@ impl Drop for Dir {
         let Some(attributes) = &self.attributes else {
             return self.unlocked.lock(self.fd());
         };
-        let left = attributes.set(self.fd(), &self.target);
+        let attribute_problem = attributes.set(self.fd(), &self.target);
         attributes.set_flags(self.fd(), &self.target);
-        let reason = left.unwrap_or_else(|errno| {
+        let reason = attribute_problem.unwrap_or_else(|errno| {
             Some(match errno {
                 EXPOSED => "it was private, but the target file system lets other users read it".into(),
                 errno => format!("its owner, mode or times cannot be set: {errno}"),
@@ -451,6 +460,6 @@ impl Drop for Dir {
     }
 }
 
-pub(super) fn open_dir(above: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<OwnedFd> {
-    open_below(above, name, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
+pub(super) fn open_dir(parent: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<OwnedFd> {
+    open_below(parent, name, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
 }

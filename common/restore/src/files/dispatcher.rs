@@ -1,5 +1,5 @@
-//! From the walk over the trees to pieces of work: directories, links and devices are made at once, small
-//! files are gathered, large ones are cut.
+//! Turns the tree walk into tasks for the workers. Directories, symlinks and devices are created immediately, small
+//! files are batched, and large files are split into regions.
 
 use super::{
     content::{big_file::BigFile, existing::Existing},
@@ -23,6 +23,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
+/// The tree visitor that creates entries and queues file content for the workers.
 pub(super) struct Dispatcher<'p> {
     pool: &'p Pool<'p, Task>,
     target: Arc<Target>,
@@ -39,7 +40,7 @@ struct Batch {
 }
 
 impl<'p> Dispatcher<'p> {
-    /// `tasks` may be under way at once, each of which holds the directories of its files.
+    /// `tasks` is the number of tasks that can be in flight. Each keeps the directories of its files open.
     pub(super) fn new(pool: &'p Pool<'p, Task>, target: &Arc<Target>, tasks: usize) -> Self {
         let dirs_max = (target.open_dirs_max / tasks.max(1)).clamp(1, BATCH_DIRS);
         Self {
@@ -50,7 +51,7 @@ impl<'p> Dispatcher<'p> {
         }
     }
 
-    /// Hands out what was gathered.
+    /// Queues the current batch.
     pub(super) fn flush(&mut self) -> Result<()> {
         let Batch { files, bytes, .. } = std::mem::take(&mut self.batch);
         if files.is_empty() {
@@ -60,7 +61,7 @@ impl<'p> Dispatcher<'p> {
         }
     }
 
-    /// Adds a small file to what is gathered.
+    /// Adds a small file to the current batch.
     fn gather(&mut self, dir: &Arc<Dir>, entry: Entry, chunks: usize) -> Result<()> {
         let size = entry.size() as usize;
         let is_other_dir = self
@@ -84,8 +85,8 @@ impl<'p> Dispatcher<'p> {
         Ok(())
     }
 
-    /// Hands a file out as one piece, to be compared with what is there before anything is made. Whether that
-    /// was done: not for one that is large or in very many pieces.
+    /// Queues a file as one task, which compares it with the existing file before creating anything. Returns false, and
+    /// does nothing, if existing files are not compared or the file is large or has too many segments.
     fn compare(
         &mut self,
         opener: &mut BlobOpener,
@@ -119,7 +120,7 @@ impl<'p> Dispatcher<'p> {
         Ok(true)
     }
 
-    /// Begins a file that is cut into regions; none where it is there already.
+    /// Opens a file that is written in regions. Returns `None` if an identical file already exists.
     fn begin(
         &self,
         opener: &mut BlobOpener,
@@ -134,14 +135,16 @@ impl<'p> Dispatcher<'p> {
                 return BigFile::over(dir, entry).map(Some);
             }
             match Existing::open(dir.fd(), &entry.name) {
-                Some(there) if target.large.is_same(there.stat(), entry) && there.adopt(dir, entry) => {
+                Some(existing)
+                    if target.large.is_same(existing.stat(), entry) && existing.adopt(dir, entry) =>
+                {
                     return Ok(None);
                 }
-                Some(there) if target.large.is_overwritten(there.stat()) => {
-                    if let Some(there) = Existing::open_to_rewrite(dir, &entry.name, &entry.into()) {
-                        let lacking = self.prove(opener, &there, content, entry.size())?;
-                        there
-                            .reserve(&lacking)
+                Some(existing) if target.large.is_overwritten(existing.stat()) => {
+                    if let Some(existing) = Existing::open_to_rewrite(dir, &entry.name, &entry.into()) {
+                        let missing_ranges = self.prove(opener, &existing, content, entry.size())?;
+                        existing
+                            .reserve(&missing_ranges)
                             .map_err(|errno| dir.failed("allocate space for", &entry.name, errno))?;
                         return BigFile::over(dir, entry).map(Some);
                     }
@@ -152,12 +155,12 @@ impl<'p> Dispatcher<'p> {
         BigFile::beside(dir, entry).map(Some)
     }
 
-    /// Fetches and checks all that a file lacks, and keeps none of it: damage shows before the file is written over. Returns
-    /// where content will be written.
+    /// Fetches, verifies and discards all content that the existing file lacks, so that corruption is detected before
+    /// the file is overwritten. Returns the ranges that will be written.
     fn prove(
         &self,
         opener: &mut BlobOpener,
-        there: &Existing,
+        existing: &Existing,
         content: &Content,
         size: u64,
     ) -> Result<Vec<(u64, u64)>> {
@@ -173,7 +176,7 @@ impl<'p> Dispatcher<'p> {
                 .try_for_each(|segment| reader.read(segment, &fetched, raw))
         };
         file_segments::visit(opener, content, size, &mut |offset, segment: Segment| {
-            if !matches!(segment, Segment::Hole(_)) && !there.holds(offset, &segment, &keys, &mut raw) {
+            if !matches!(segment, Segment::Hole(_)) && !existing.holds(offset, &segment, &keys, &mut raw) {
                 match ranges.last_mut() {
                     Some((_, end)) if *end == offset => *end += segment.len(),
                     _ => ranges.push((offset, offset + segment.len())),
@@ -188,21 +191,21 @@ impl<'p> Dispatcher<'p> {
         read(region, &mut raw).map(|()| ranges)
     }
 
-    /// Ends: hands out what was gathered, and makes the names whose first one could not be made.
+    /// Queues the last batch, and restores the hard links whose first link could not be created.
     pub(super) fn finish(&mut self, opener: &mut BlobOpener) -> Result<()> {
         loop {
             self.flush()?;
-            let again = self.target.links.settle(|| self.pool.check())?;
-            if again.is_empty() {
+            let retries = self.target.links.settle(|| self.pool.check())?;
+            if retries.is_empty() {
                 return Ok(());
             }
-            for (dir, entry) in again {
+            for (dir, entry) in retries {
                 self.entry(opener, &dir, entry)?;
             }
         }
     }
 
-    /// Cuts a large file into regions.
+    /// Splits a large file into regions and queues them.
     fn cut(
         &mut self,
         opener: &mut BlobOpener,
@@ -255,7 +258,7 @@ struct Region {
     segments: Vec<Segment>,
     start: u64,
     bytes: usize,
-    /// Chunks of which segments take parts.
+    /// The chunks that the region's `Segment::Parts` refer to.
     parts: HashSet<ChunkId>,
 }
 
@@ -289,15 +292,15 @@ fn parts_of(segment: &Segment) -> impl Iterator<Item = ChunkId> {
 impl Visitor for Dispatcher<'_> {
     type Dir = Arc<Dir>;
 
-    fn wants(&mut self, above: &Arc<Dir>, entry: &Entry) -> Result<bool> {
-        // Whatever is there now of what was left out, the snapshot knows nothing better.
-        Ok(!(entry.left_out().is_some() && above.has(&entry.name)) && above.admits(entry))
+    fn wants(&mut self, parent: &Arc<Dir>, entry: &Entry) -> Result<bool> {
+        // The snapshot has no content for an excluded entry, so an existing one is kept.
+        Ok(!(entry.left_out().is_some() && parent.has(&entry.name)) && parent.admits(entry))
     }
 
-    fn enter(&mut self, above: &Arc<Dir>, entry: &Entry, is_whole: bool) -> Result<Option<Arc<Dir>>> {
-        match above.enter(entry, above.path.below(&entry.name), is_whole) {
+    fn enter(&mut self, parent: &Arc<Dir>, entry: &Entry, is_whole: bool) -> Result<Option<Arc<Dir>>> {
+        match parent.enter(entry, parent.path.below(&entry.name), is_whole) {
             Ok(dir) => Ok(Some(dir)),
-            Err(error) => above.problem(&entry.name, error).map(|()| None),
+            Err(error) => parent.problem(&entry.name, error).map(|()| None),
         }
     }
 

@@ -1,4 +1,5 @@
-//! Temporary files of restores that were killed: the next restore in place removes those that it meets, and goes on with large ones.
+//! Handles the temporary files of killed restores. The next in-place restore deletes those that it finds, and resumes
+//! the large ones.
 
 use super::{dir::Dir, metadata::deferred::Waiting};
 use rustix::fs::{self, AtFlags};
@@ -7,43 +8,44 @@ use std::{
     os::fd::BorrowedFd,
 };
 
-/// Beginning of every temporary name.
+/// The prefix of every temporary name.
 pub(super) const PREFIX: &str = ".holdfast-";
 /// Length of a ULID as text.
 const ULID_LEN: usize = 26;
 
-/// Removes what earlier restores left in a directory, but for the parts of large files, which it returns. The target is locked, so none
-/// of those restores is running.
+/// Deletes the temporary files of earlier restores from a directory, except for incomplete large files, whose names it
+/// returns. The target is locked, so none of those restores is still running.
 pub(super) fn remove(dir: &Dir) -> Vec<Vec<u8>> {
-    let own = dir.target.temporary_prefix();
+    let own_prefix = dir.target.temporary_prefix();
     let mut partials = Vec::new();
     for name in left_in(dir.fd())
         .into_iter()
-        .filter(|name| !name.starts_with(own.as_bytes()))
+        .filter(|name| !name.starts_with(own_prefix.as_bytes()))
     {
         if name.contains(&b'_') && dir.target.deferred.add(dir, &name, &name, Waiting::Partial) {
             partials.push(name);
             continue;
         }
         tracing::info!(name = %crate::shown(&name), "removing a temporary file of an earlier restore");
-        // One that cannot be removed is only untidy.
+        // A file that cannot be deleted is harmless.
         let _ = fs::unlinkat(dir.fd(), &name[..], AtFlags::empty());
     }
     partials
 }
 
-/// How the temporary name of a large file ends. A hint alone: what is found by it is compared before it is used.
+/// The suffix of a large file's temporary name. It is only a hint: a file found by it is compared before it is used.
 pub(super) fn suffix(name: &[u8]) -> Vec<u8> {
     let mut hasher = DefaultHasher::new();
     hasher.write(name);
     format!("_{}", hasher.finish()).into_bytes()
 }
 
-/// Which of these temporary files was to get that name.
-pub(super) fn partial_of<'l>(left: &'l [Vec<u8>], name: &[u8]) -> Option<&'l [u8]> {
+/// The temporary file among `leftovers` that was meant to get this name.
+pub(super) fn partial_of<'l>(leftovers: &'l [Vec<u8>], name: &[u8]) -> Option<&'l [u8]> {
     let suffix = suffix(name);
-    left.iter()
-        .find(|left| left.ends_with(&suffix))
+    leftovers
+        .iter()
+        .find(|leftovers| leftovers.ends_with(&suffix))
         .map(Vec::as_slice)
 }
 

@@ -1,4 +1,4 @@
-//! Directories of the target in the order of their names, within one bound on memory however wide and deep they are.
+//! Lists directories of the target in name order, with bounded memory regardless of their width and depth.
 
 use holdfast_core::Names;
 use rustix::{
@@ -7,60 +7,60 @@ use rustix::{
 };
 use std::os::fd::BorrowedFd;
 
-/// Bytes of names in directories of the target that are held together. A directory takes at most half of what is
-/// left of it, and reads further names once those are through.
+/// Maximum total size of the names in all open listings. One directory uses at most half of the remainder, and reads
+/// more names once those are consumed.
 const NAMES_HELD_MAX: usize = 32 * 1024 * 1024;
-/// What each may take in any case, to get on.
+/// The minimum budget of each listing, which guarantees progress.
 const NAMES_MIN: usize = 128 * 1024;
-/// Tag of the name of a directory.
+/// The tag that marks a name as a directory.
 const IS_DIR: u8 = 1;
 
-/// What is in a directory of the target, in the order of names: of very wide ones a part at a time.
+/// A sorted listing of a directory in the target. Very large directories are read in batches.
 pub(super) struct Listing {
     names: Names,
     at: usize,
-    /// Bytes counted for the names.
+    /// The bytes that this listing counts against the budget.
     held: usize,
 }
 
-/// Something in a directory of the target.
+/// An entry of a directory in the target.
 pub(super) struct DirEntry {
     pub(super) name: Vec<u8>,
     pub(super) is_dir: bool,
 }
 
-/// Reads directories, and counts the bytes of the names that are held.
+/// Reads directories, and tracks the memory that their names use.
 #[derive(Default)]
 pub(super) struct Lister {
     held: usize,
 }
 
 impl Lister {
-    /// Reads what is in a directory, or begins to.
+    /// Starts a listing and reads its first batch of names.
     pub(super) fn list(&mut self, dir: BorrowedFd<'_>) -> rustix::io::Result<Listing> {
-        let mut there = Listing {
+        let mut listing = Listing {
             names: Names::default(),
             at: 0,
             held: 0,
         };
-        self.read(&mut there, dir, None)?;
-        Ok(there)
+        self.read(&mut listing, dir, None)?;
+        Ok(listing)
     }
 
-    /// What comes next in a directory.
+    /// Returns the next entry of a listing.
     pub(super) fn next(
         &mut self,
-        there: &mut Listing,
+        listing: &mut Listing,
         dir: BorrowedFd<'_>,
     ) -> rustix::io::Result<Option<DirEntry>> {
-        if there.at >= there.names.len() && there.names.is_cut() {
-            let after = there.names.last().unwrap_or_default().to_vec();
-            self.read(there, dir, Some(&after))?;
+        if listing.at >= listing.names.len() && listing.names.is_cut() {
+            let after = listing.names.last().unwrap_or_default().to_vec();
+            self.read(listing, dir, Some(&after))?;
         }
-        let Some((name, tag)) = there.names.get(there.at) else {
+        let Some((name, tag)) = listing.names.get(listing.at) else {
             return Ok(None);
         };
-        there.at += 1;
+        listing.at += 1;
         Ok(Some(DirEntry {
             name: name.to_vec(),
             is_dir: tag == IS_DIR,
@@ -69,28 +69,28 @@ impl Lister {
 
     fn read(
         &mut self,
-        there: &mut Listing,
+        listing: &mut Listing,
         dir: BorrowedFd<'_>,
         after: Option<&[u8]>,
     ) -> rustix::io::Result<()> {
-        self.held -= std::mem::take(&mut there.held);
-        let left = NAMES_HELD_MAX.saturating_sub(self.held);
-        there.at = 0;
-        there.names.begin((left / 2).max(NAMES_MIN));
-        read_names(dir, after, &mut there.names)?;
-        there.names.shrink();
-        there.held = there.names.capacity();
-        self.held += there.held;
+        self.held -= std::mem::take(&mut listing.held);
+        let available = NAMES_HELD_MAX.saturating_sub(self.held);
+        listing.at = 0;
+        listing.names.begin((available / 2).max(NAMES_MIN));
+        read_names(dir, after, &mut listing.names)?;
+        listing.names.shrink();
+        listing.held = listing.names.capacity();
+        self.held += listing.held;
         Ok(())
     }
 
-    /// The names of a directory are not needed any more.
-    pub(super) fn end(&mut self, there: Option<Listing>) {
-        self.held -= there.map_or(0, |there| there.held);
+    /// Releases the budget of a listing that is no longer needed.
+    pub(super) fn end(&mut self, listing: Option<Listing>) {
+        self.held -= listing.map_or(0, |listing| listing.held);
     }
 }
 
-/// Reads the names behind `after`, each with whether it is a directory.
+/// Reads the names that sort after `after`, and tags the directories.
 fn read_names(dir: BorrowedFd<'_>, after: Option<&[u8]>, names: &mut Names) -> rustix::io::Result<()> {
     for entry in fs::Dir::read_from(dir)? {
         let entry = entry?;

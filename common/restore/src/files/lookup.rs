@@ -1,4 +1,4 @@
-//! What has a name in the target, as far as the choice of a step needs to know it.
+//! Inspects existing entries in the target, to decide which step the restore takes for each.
 
 use crate::plan::{Conflict, Rules, Step, There, ThereKind, decide};
 use holdfast_repo::{Entry, EntryKind, Timestamp};
@@ -9,7 +9,8 @@ use rustix::{
 };
 use std::os::fd::BorrowedFd;
 
-/// Names that together mark a directory as Holdfast's own: a store, an agent's state, a controller's data and identity, an admin's keys.
+/// Sets of names that identify a directory as Holdfast's own: a store, an agent's state, a controller's data and
+/// identity, and an administrator's keys.
 const OWN_MARKS: [&[&str]; 5] = [
     &[holdfast_store::MARKER],
     &["identity/agent.json"],
@@ -18,7 +19,8 @@ const OWN_MARKS: [&[&str]; 5] = [
     &["sealing-key.txt", "context.toml"],
 ];
 
-/// The name itself, not what a link or an automounter would bring; none only where there surely is nothing.
+/// The status of an entry, without following a symlink or triggering an automount. `None` only if it certainly does not
+/// exist.
 pub(super) fn try_stat(dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<Option<Stat>> {
     match fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT) {
         Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
@@ -26,19 +28,19 @@ pub(super) fn try_stat(dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<O
     }
 }
 
-/// The same where nothing is lost by an error.
+/// Like `try_stat`, for callers that can safely treat an error as absence.
 pub(super) fn stat(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Stat> {
     try_stat(dir, name).ok().flatten()
 }
 
-/// When a restore began to plan, by the clock that the kernel dates files with.
+/// The time at which a restore began planning, by the clock that the kernel uses for file times.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Began(Timestamp);
 
 impl Began {
     #[allow(
         clippy::disallowed_methods,
-        reason = "compared with times of files, which no test moves"
+        reason = "compared with file times, which a test clock cannot change"
     )]
     pub(super) fn now() -> Self {
         let now = clock_gettime(ClockId::Realtime);
@@ -48,8 +50,10 @@ impl Began {
         })
     }
 
-    /// Whether content was written since, of which the plan may not know. The change time alone also moves by what the restore does to
-    /// other names of the file; a modification time beyond it was set by hand, and one in the future by another clock.
+    /// Whether the file's content was written after this time, so that the plan may be out of date.
+    ///
+    /// The change time alone is not enough, because it also advances when the restore changes other links of the file.
+    /// A modification time after the change time was set explicitly, and a time in the future comes from another clock.
     pub(super) fn precedes(self, stat: &Stat) -> bool {
         let (mtime, ctime) = times(stat);
         kind(stat) != FileType::Directory && self.0 < mtime && mtime <= ctime && ctime <= Self::now().0
@@ -61,7 +65,10 @@ pub(super) fn kind(stat: &Stat) -> FileType {
 }
 
 /// Modification time and change time.
-#[allow(clippy::unnecessary_cast, reason = "times have other types on other machines")]
+#[allow(
+    clippy::unnecessary_cast,
+    reason = "the field types differ between architectures"
+)]
 pub(super) fn times(stat: &Stat) -> (Timestamp, Timestamp) {
     let time = |secs, nanos| Timestamp { secs, nanos };
     (
@@ -72,7 +79,7 @@ pub(super) fn times(stat: &Stat) -> (Timestamp, Timestamp) {
 
 /// The magic number of a file system, as in `statfs(2)`.
 pub(super) fn file_system(file: BorrowedFd<'_>) -> Option<u64> {
-    // The field's type is another on each architecture; the values fit all.
+    // The field's type differs between architectures, but the values fit in all of them.
     fs::fstatfs(file)
         .ok()
         .map(|found| found.f_type as u64 & 0xffff_ffff)
@@ -89,18 +96,19 @@ pub(super) mod magic {
     pub(crate) const XFS: u64 = 0x5846_5342;
 }
 
-/// Whether a directory holds Holdfast's own state, without which backups cannot be read or do not go on.
-pub(super) fn is_own(above: BorrowedFd<'_>, name: &[u8]) -> bool {
+/// Whether a directory holds Holdfast's own state, which is needed to read or continue backups.
+pub(super) fn is_own(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
     let has = |mark: &&str| {
         !matches!(
-            try_stat(above, &[name, b"/", mark.as_bytes()].concat()),
+            try_stat(parent, &[name, b"/", mark.as_bytes()].concat()),
             Ok(None) | Err(Errno::ACCESS | Errno::LOOP)
         )
     };
     OWN_MARKS.iter().any(|marks| marks.iter().all(has))
 }
 
-/// What keeps a name from being passed through on the way to a tree. Nothing is replaced there.
+/// The conflict that prevents using `name` as an ancestor directory of a tree. Ancestors never replace an existing
+/// entry.
 pub(super) fn in_the_way(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Conflict> {
     match kind(&stat(dir, name)?) {
         FileType::Directory => None,
@@ -109,7 +117,7 @@ pub(super) fn in_the_way(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Conflict> {
     }
 }
 
-/// What happens to an entry in a directory of the target, and what has its name there.
+/// Decides the step for an entry in a directory of the target. Also returns the status of the existing entry, if any.
 pub(super) fn step(dir: BorrowedFd<'_>, entry: &Entry, is_named: bool, rules: Rules) -> (Step, Option<Stat>) {
     let name = &entry.name[..];
     let is_dir = matches!(entry.kind, EntryKind::Dir { .. });
@@ -117,24 +125,24 @@ pub(super) fn step(dir: BorrowedFd<'_>, entry: &Entry, is_named: bool, rules: Ru
         Ok(found) => found,
         Err(errno) => return (Step::Refuse(Conflict::Unknown(errno)), None),
     };
-    let there = found.as_ref().map(|found| There {
+    let existing = found.as_ref().map(|found| There {
         mtime: times(found).0,
         kind: match kind(found) {
             FileType::Directory if is_own(dir, name) => ThereKind::OwnDir,
             FileType::Directory => ThereKind::Dir,
             FileType::Symlink if is_dir => match fs::statat(dir, name, AtFlags::NO_AUTOMOUNT) {
-                Ok(behind) if kind(&behind) == FileType::Directory => ThereKind::LinkToDir,
+                Ok(link_target) if kind(&link_target) == FileType::Directory => ThereKind::LinkToDir,
                 Ok(_) => ThereKind::Other,
                 Err(_) => ThereKind::DanglingLink,
             },
             _ => ThereKind::Other,
         },
     });
-    // A time that lay in the future when it was saved makes nothing older.
-    let saved = if entry.ctime.secs > 0 {
+    // A modification time that was in the future at backup time must not make existing files look older.
+    let snapshot_mtime = if entry.ctime.secs > 0 {
         entry.mtime.min(entry.ctime)
     } else {
         entry.mtime
     };
-    (decide(is_dir, saved, there, is_named, rules), found)
+    (decide(is_dir, snapshot_mtime, existing, is_named, rules), found)
 }

@@ -1,5 +1,5 @@
-//! Names that differ in the snapshot and are one name to the target: FAT, NTFS and SMB ignore case and dots at the end, others the way in
-//! which an accent is encoded.
+//! Detects names that differ in the snapshot but are equal on the target. FAT, NTFS and SMB ignore case and trailing
+//! dots, and other file systems ignore how accents are encoded.
 
 use super::lookup::{self, magic};
 use rustix::fs::{self, FileType, Mode, OFlags};
@@ -9,14 +9,14 @@ use std::{
 };
 use unicode_normalization::UnicodeNormalization as _;
 
-/// Names of one directory that are remembered: some 50 MiB.
+/// Maximum number of names remembered for one directory (about 50 MiB).
 const NAMES_MAX: usize = 500_000;
-/// Directories above an empty one that are asked in its place.
+/// Maximum number of directories that are examined, going upwards, to find a name for testing case sensitivity.
 const ABOVE_MAX: usize = 64;
 /// `FS_CASEFOLD_FL`.
 const CASEFOLD: u32 = 0x4000_0000;
 
-/// The names of one directory of the snapshot, by their folded form.
+/// The names of one snapshot directory, keyed by their folded form.
 #[derive(Default)]
 pub(super) struct Twins {
     first: HashMap<Box<[u8]>, Box<[u8]>>,
@@ -24,7 +24,7 @@ pub(super) struct Twins {
 }
 
 impl Twins {
-    /// None for a directory that is known to tell all names apart.
+    /// Returns `None` for a directory that is known to distinguish all names.
     pub(super) fn of(dir: BorrowedFd<'_>) -> Option<Self> {
         let is_exact = matches!(
             lookup::file_system(dir),
@@ -40,13 +40,13 @@ impl Twins {
         }
     }
 
-    /// Whether further names are forgotten.
+    /// Whether additional names are no longer remembered.
     pub(super) fn is_full(&self) -> bool {
         self.first.len() >= NAMES_MAX
     }
 
-    /// The remembered name that a directory takes this one for. `dir` is none where it is yet to be made; `probe` says whether it ignores
-    /// case, and is asked once.
+    /// The remembered name that the directory treats as equal to `name`. `dir` is `None` if it does not exist yet.
+    /// `probe` tests whether it ignores case, and is called at most once.
     pub(super) fn find(
         &mut self,
         dir: Option<BorrowedFd<'_>>,
@@ -55,8 +55,8 @@ impl Twins {
     ) -> Option<Vec<u8>> {
         let first = self.first.get(&fold(name)).filter(|first| first[..] != *name)?;
         let stat = |name| dir.and_then(|dir| lookup::stat(dir, name));
-        // The first one first: it may appear at any moment.
-        let is_one = match (stat(first), stat(name)) {
+        // Check the first name first, because a worker may create it at any moment.
+        let is_equal = match (stat(first), stat(name)) {
             (Some(_), None) => false,
             (Some(a), Some(b))
                 if (a.st_dev, a.st_ino) == (b.st_dev, b.st_ino)
@@ -64,14 +64,14 @@ impl Twins {
             {
                 true
             }
-            // Some file systems give one file another number under each spelling.
+            // Some file systems report a different inode number for each spelling of one file.
             _ => *self.ignores_case.get_or_insert_with(probe),
         };
-        is_one.then(|| first.to_vec())
+        is_equal.then(|| first.to_vec())
     }
 }
 
-/// The same for all names that some file system takes for one.
+/// A key that is identical for all names that some file system treats as equal.
 fn fold(name: &[u8]) -> Box<[u8]> {
     let end = name.iter().rposition(|byte| !matches!(byte, b'.' | b' '));
     let name = end.map_or(name, |end| &name[..=end]);
@@ -87,7 +87,8 @@ fn fold(name: &[u8]) -> Box<[u8]> {
     }
 }
 
-/// Whether a directory ignores case, found without writing: by a name in it, or above it on the same file system.
+/// Tests without writing whether a directory ignores case, using a name in it or in an ancestor on the same file
+/// system.
 pub(super) fn ignores_case(dir: BorrowedFd<'_>) -> Option<bool> {
     let device = fs::fstat(dir).ok()?.st_dev;
     let mut dir = dir.try_clone_to_owned().ok()?;
@@ -137,9 +138,9 @@ mod tests {
             ("same", "same", false),
         ] {
             for ignores_case in [false, true] {
-                let mut twins = Twins::default();
-                twins.add(first.as_bytes());
-                let found = twins.find(None, second.as_bytes(), || ignores_case);
+                let mut collisions = Twins::default();
+                collisions.add(first.as_bytes());
+                let found = collisions.find(None, second.as_bytes(), || ignores_case);
                 assert_eq!(found.is_some(), are_alike && ignores_case, "{first} {second}");
             }
         }

@@ -1,4 +1,4 @@
-//! Reading a restored snapshot back from the disk, and comparing it with what the backup recorded.
+//! Reads a restored snapshot back from disk and compares it with what the backup recorded.
 
 use crate::{
     BlobOpener, Problems, RestoreError, Result, Snapshot,
@@ -27,14 +27,14 @@ use std::{
     },
 };
 
-/// Piece in which what should be a hole is read.
+/// Size of the buffer for checking that an expected hole contains only zeros.
 const ZERO_PIECE: u64 = 1 << 20;
 
-/// Compares all of a snapshot with what lies under its paths below `target`: kinds, permissions, targets of links, lengths and
-/// content. Content is compared by its hashes, so none is fetched. Devices are passed over.
+/// Compares a whole snapshot with the files below `target`: types, permissions, symlink targets, lengths and content.
+/// Content is compared by hash, so none is downloaded. Devices are skipped.
 ///
 /// # Errors
-/// `Interrupted`; those of a source that is away. A difference is no error.
+/// `Interrupted`; errors of an unreachable source. A difference is not an error.
 pub async fn read_back(snapshot: &Snapshot, target: File, cancel: Arc<AtomicBool>) -> Result<Problems> {
     let trees = snapshot.root().sealed.trees.clone();
     let mut comparison = Comparison {
@@ -78,12 +78,12 @@ impl Comparison {
                 return Ok(());
             }
         };
-        // What the disk has, not what the kernel remembers of writing it.
+        // Drop the cached pages, so that the data is read from disk.
         let _ = fs::fadvise(&file, 0, None, Advice::DontNeed);
-        let (mut same, mut raw) = (Ok(true), Vec::new());
+        let (mut same, mut buffer) = (Ok(true), Vec::new());
         file_segments::visit(opener, content, *size, &mut |offset, segment: Segment| {
             if matches!(same, Ok(true)) {
-                same = self.holds(&file, offset, &segment, &mut raw);
+                same = self.holds(&file, offset, &segment, &mut buffer);
             }
             self.check()
         })?;
@@ -91,7 +91,7 @@ impl Comparison {
         Ok(())
     }
 
-    /// What differs, content aside.
+    /// Returns the name of the first attribute that differs. Content is not compared.
     fn metadata(&self, path: &[u8], entry: &Entry) -> io::Result<Option<&'static str>> {
         let kind = match entry.kind {
             EntryKind::File { .. } => FileType::RegularFile,
@@ -117,11 +117,18 @@ impl Comparison {
         })
     }
 
-    fn holds(&self, file: &File, mut offset: u64, segment: &Segment, raw: &mut Vec<u8>) -> io::Result<bool> {
+    /// Whether the file contains the segment at `offset`: data with the same hash, or zeros for a hole.
+    fn holds(
+        &self,
+        file: &File,
+        mut offset: u64,
+        segment: &Segment,
+        buffer: &mut Vec<u8>,
+    ) -> io::Result<bool> {
         if let Some(hash) = segment.hash() {
-            raw.resize(segment.len() as usize, 0);
-            file.read_exact_at(raw, offset)?;
-            return Ok(self.keys.is_content(&hash, raw));
+            buffer.resize(segment.len() as usize, 0);
+            file.read_exact_at(buffer, offset)?;
+            return Ok(self.keys.is_content(&hash, buffer));
         }
         let end = offset.saturating_add(segment.len());
         loop {
@@ -132,22 +139,22 @@ impl Comparison {
             if offset >= end {
                 return Ok(true);
             }
-            raw.resize((end - offset).min(ZERO_PIECE) as usize, 0);
-            file.read_exact_at(raw, offset)?;
-            if raw.iter().any(|byte| *byte != 0) {
+            buffer.resize((end - offset).min(ZERO_PIECE) as usize, 0);
+            file.read_exact_at(buffer, offset)?;
+            if buffer.iter().any(|byte| *byte != 0) {
                 return Ok(false);
             }
-            offset += raw.len() as u64;
+            offset += buffer.len() as u64;
         }
     }
 
-    /// Notes a difference; true when there is none.
+    /// Records a difference or an error. Returns true if there is neither.
     fn note(&self, path: &[u8], difference: io::Result<Option<&str>>) -> bool {
         let (kind, reason) = match difference {
             Ok(None) => return true,
-            Ok(Some(what)) => (
+            Ok(Some(attribute)) => (
                 ErrorKind::Corrupt,
-                format!("its {what} differs from the snapshot"),
+                format!("its {attribute} differs from the snapshot"),
             ),
             Err(error) => (
                 ErrorKind::of_io(&error),
@@ -166,10 +173,10 @@ fn relative(path: &[u8]) -> Vec<u8> {
 impl Visitor for Comparison {
     type Dir = PathLink;
 
-    fn enter(&mut self, above: &PathLink, entry: &Entry, _: bool) -> Result<Option<PathLink>> {
-        let path = above.path_of(&entry.name);
+    fn enter(&mut self, parent: &PathLink, entry: &Entry, _: bool) -> Result<Option<PathLink>> {
+        let path = parent.path_of(&entry.name);
         self.note(&path, self.metadata(&path, entry));
-        Ok(Some(above.below(&entry.name)))
+        Ok(Some(parent.below(&entry.name)))
     }
 
     fn entry(&mut self, opener: &mut BlobOpener, dir: &PathLink, entry: Entry) -> Result<()> {

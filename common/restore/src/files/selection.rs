@@ -1,4 +1,4 @@
-//! What is wanted of each tree, and where it goes.
+//! Resolves the requested paths into the selected entries of each tree, and determines where each tree is restored.
 
 use super::{Layout, RestoreOptions};
 use crate::{
@@ -13,29 +13,30 @@ use crate::{
 use holdfast_repo::{Entry, EntryKind, RootTree};
 use std::collections::BTreeMap;
 
-/// What is wanted of one tree.
+/// The selected entries of one tree, and their location in the target.
 pub(super) struct Part<'s> {
     pub(super) tree: &'s RootTree,
-    /// The tree's own entry, or that of the directory in it whose path is stripped; under its name in the target.
+    /// The top entry, with the name that it gets in the target. It is the tree's own entry, or the entry at the
+    /// stripped prefix.
     pub(super) entry: Entry,
-    /// Its path in the snapshot.
+    /// The top entry's path in the snapshot.
     pub(super) path: Vec<u8>,
-    /// The path in the snapshot that the target stands for.
+    /// The snapshot path that corresponds to the target.
     pub(super) base: Vec<u8>,
     pub(super) wanted: Wanted,
-    /// Names of directories that only lead to its place.
+    /// The names of the directories between the target and the top entry.
     pub(super) way: Vec<Vec<u8>>,
     pub(super) place: Place,
 }
 
-/// Where a tree goes at the end of its way.
+/// How a tree's top entry relates to the directory that its ancestors lead to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Place {
-    /// It is an entry in the directory there.
+    /// It becomes an entry of that directory.
     Under,
-    /// It is the target itself, with its attributes; its way is empty.
+    /// It becomes the target itself, which gets its attributes. There are no ancestors.
     Target,
-    /// Its content goes into what is there, which keeps its attributes.
+    /// Only its content goes into that directory, which keeps its own attributes.
     Within,
 }
 
@@ -62,13 +63,13 @@ impl<'s> Part<'s> {
             }
         };
         let is_dir = matches!(entry.kind, EntryKind::Dir { .. });
-        // What is no directory keeps its name.
+        // An entry that is not a directory keeps its name.
         let (mut base, rest) = path.split_at(if is_dir {
             stripped
         } else {
             stripped.min(path.len().saturating_sub(1))
         });
-        let (way, place) = match (layout, rest.split_last()) {
+        let (ancestors, placement) = match (layout, rest.split_last()) {
             (Layout::Tree { .. }, _) if !is_dir => {
                 return Err(RestoreError::BadTree("found a file instead of a directory tree"));
             }
@@ -76,9 +77,9 @@ impl<'s> Part<'s> {
                 base = &[];
                 (below.clone(), Place::Within)
             }
-            (_, Some((last, above))) => {
+            (_, Some((last, parents))) => {
                 entry.name.clone_from(last);
-                (above.to_vec(), Place::Under)
+                (parents.to_vec(), Place::Under)
             }
             (_, None) if !is_dir => (Vec::new(), Place::Under),
             (_, None) => (Vec::new(), Place::Target),
@@ -90,13 +91,14 @@ impl<'s> Part<'s> {
             path: absolute(&path),
             base: absolute(base),
             wanted,
-            way,
-            place,
+            way: ancestors,
+            place: placement,
         })
     }
 }
 
-/// Finds everything that is asked for before anything is written, and counts its regular files and their bytes.
+/// Resolves all requested paths before anything is written. Also returns the number of selected regular files and their
+/// bytes.
 pub(super) fn choose<'s>(
     opener: &mut BlobOpener,
     snapshot: &'s Snapshot,
@@ -111,13 +113,13 @@ pub(super) fn choose<'s>(
     if !options.paths.is_empty() && !options.except.is_empty() {
         return Err(RestoreError::Invalid("exceptions apply only to complete trees"));
     }
-    let is_meant = |tree: &RootTree| match &options.layout {
+    let is_in_layout = |tree: &RootTree| match &options.layout {
         Layout::Tree { path, .. } => tree.path == *path,
         Layout::Paths | Layout::Content | Layout::Below(_) => true,
     };
     let mut wanted: BTreeMap<usize, Wanted> = BTreeMap::new();
-    let mut all = (0_u64, 0_u64);
-    let mut count = |files, bytes| all = (all.0.saturating_add(files), all.1.saturating_add(bytes));
+    let mut total = (0_u64, 0_u64);
+    let mut count = |files, bytes| total = (total.0.saturating_add(files), total.1.saturating_add(bytes));
     let paths = match &options.layout {
         Layout::Below(prefix) if options.paths.is_empty() => std::slice::from_ref(prefix),
         _ => &options.paths[..],
@@ -127,22 +129,22 @@ pub(super) fn choose<'s>(
         count(files, bytes);
     };
     let mut patterns = Vec::new();
-    let mut plain = Vec::new();
+    let mut literal = Vec::new();
     for path in paths {
         match snapshot.choose(opener, path) {
-            // A name may hold a star.
+            // A file name may contain `*`, so a path is treated as a pattern only if it does not exist literally.
             Err(RestoreError::NoSuchPath(_)) if pattern::is_pattern(path) => patterns.push(path),
-            outcome => plain.extend(outcome?),
+            outcome => literal.extend(outcome?),
         }
     }
-    plain.sort_by(|a, b| (a.tree, &a.below).cmp(&(b.tree, &b.below)));
-    // What lies below something chosen comes with it.
-    plain.dedup_by(|next, first| next.tree == first.tree && next.below.starts_with(&first.below));
-    for chosen in &plain {
+    literal.sort_by(|a, b| (a.tree, &a.below).cmp(&(b.tree, &b.below)));
+    // A selected directory already includes the paths below it.
+    literal.dedup_by(|next, first| next.tree == first.tree && next.below.starts_with(&first.below));
+    for chosen in &literal {
         add(chosen.tree, &chosen.below, totals(&chosen.entry));
     }
     if paths.is_empty() {
-        for (at, tree) in trees.iter().enumerate().filter(|(_, tree)| is_meant(tree)) {
+        for (at, tree) in trees.iter().enumerate().filter(|(_, tree)| is_in_layout(tree)) {
             add(at, &[], totals(&tree.entry));
         }
     }
@@ -154,15 +156,15 @@ pub(super) fn choose<'s>(
         }
     }
     let wanted = wanted.into_iter().map(|(at, wanted)| (&trees[at], wanted));
-    let parts: Vec<Part<'_>> = wanted
-        .filter(|(tree, _)| is_meant(tree))
+    let selected_trees: Vec<Part<'_>> = wanted
+        .filter(|(tree, _)| is_in_layout(tree))
         .map(|(tree, wanted)| Part::new(opener, tree, wanted.except(&options.except), &options.layout))
         .collect::<Result<_>>()?;
-    if parts.is_empty()
+    if selected_trees.is_empty()
         && let Layout::Tree { path, .. } = &options.layout
     {
         return Err(RestoreError::NoSuchPath(path.clone()));
     }
-    options.progress.add_totals(all.0, all.1);
-    Ok((parts, all))
+    options.progress.add_totals(total.0, total.1);
+    Ok((selected_trees, total))
 }

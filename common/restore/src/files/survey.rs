@@ -1,4 +1,5 @@
-//! The walk before the first write: snapshot, target and store side by side, into a [`Plan`]. It changes nothing.
+//! The survey: a read-only walk before the first write, which compares the snapshot, the target and the store to build
+//! a [`Plan`].
 
 mod survey_dir;
 
@@ -40,26 +41,26 @@ use std::{
 };
 use survey_dir::{Node, is_protected, looks_same};
 
-/// What the walk found.
+/// The result of a survey.
 #[derive(Default)]
 pub(super) struct Survey {
     pub(super) plan: Plan,
-    /// What the run would report.
+    /// The report that the real restore would produce.
     pub(super) report: RestoreReport,
     pub(super) large: LargeFiles,
     /// New files without further hard links. Each needs an inode.
     pub(super) inodes: u64,
 }
 
-/// The target as it is before the restore.
+/// The location of the target, and whether it exists before the restore.
 pub(super) struct Site<'s> {
     pub(super) path: &'s [u8],
-    /// The target, or the nearest directory above it that is there.
+    /// The target, or its nearest existing ancestor.
     pub(super) nearest: OwnedFd,
     pub(super) is_there: bool,
 }
 
-/// Something that is written if the store has its content.
+/// An entry that will be written if the store has its content.
 struct Write {
     dir: Rc<Node>,
     entry: Entry,
@@ -69,7 +70,7 @@ struct Write {
 
 struct Surveyor<'s> {
     options: &'s RestoreOptions,
-    /// Only root gives anything to them.
+    /// `None` unless this process is root, because only root can change owners.
     owners: Option<&'s OwnerMap>,
     rules: Rules,
     found: Survey,
@@ -77,18 +78,18 @@ struct Surveyor<'s> {
     rooms: BTreeMap<u64, Room>,
     /// The allocation unit of each file system.
     block_sizes: BTreeMap<u64, u64>,
-    /// Small files whose chunks are asked for together.
+    /// Small files whose chunks will be looked up in one query.
     waiting: Vec<Write>,
     open: Rc<()>,
     open_max: usize,
     raw: Vec<u8>,
 }
 
-/// Walks everything that is wanted.
+/// Surveys all selected entries.
 pub(super) fn survey(
     opener: &mut BlobOpener,
-    parts: &[Part<'_>],
-    site: &Site<'_>,
+    selected_trees: &[Part<'_>],
+    location: &Site<'_>,
     owners: &OwnerMap,
     options: &RestoreOptions,
 ) -> Result<Survey> {
@@ -105,21 +106,21 @@ pub(super) fn survey(
         open_max: super::target::open_dirs_max(),
         raw: Vec::new(),
     };
-    for part in parts {
-        surveyor.part(opener, part, site)?;
+    for selected in selected_trees {
+        surveyor.part(opener, selected, location)?;
     }
     surveyor.flush(opener)?;
     let Surveyor {
-        mut found,
+        found: mut result,
         problems,
-        rooms,
+        rooms: spaces,
         ..
     } = surveyor;
-    found.plan.overwritten = found.large.choose(&rooms, options.overwrite);
-    found.plan.room = rooms.into_values().filter(|room| room.written > 0).collect();
-    found.report.problems = problems.take();
-    found.report.owners_in_doubt = owners.in_doubt();
-    Ok(found)
+    result.plan.overwritten = result.large.choose(&spaces, options.overwrite);
+    result.plan.room = spaces.into_values().filter(|space| space.written > 0).collect();
+    result.report.problems = problems.take();
+    result.report.owners_in_doubt = owners.in_doubt();
+    Ok(result)
 }
 
 /// The unit in which a directory's file system allocates space. It is 1 for those that pack or compress small files.
@@ -134,6 +135,7 @@ pub(super) fn free_inodes(dir: BorrowedFd<'_>) -> Option<u64> {
     matches!(lookup::file_system(dir), Some(magic::EXT | magic::TMPFS)).then_some(found.f_ffree)
 }
 
+/// Whether the file system is known to store data uncompressed, so that space estimates are reliable.
 fn is_exact(dir: BorrowedFd<'_>) -> bool {
     matches!(
         lookup::file_system(dir),
@@ -141,9 +143,9 @@ fn is_exact(dir: BorrowedFd<'_>) -> bool {
     )
 }
 
-/// The room of a directory's file system, with nothing written yet.
+/// The free space of a directory's file system, with no planned writes yet.
 pub(crate) fn room_of(dir: BorrowedFd<'_>, at: &[u8]) -> Room {
-    // Some have no size, or do not tell it.
+    // Some file systems have no size, or do not report it.
     let free = fs::fstatvfs(dir)
         .ok()
         .filter(|found| found.f_blocks > 0)
@@ -164,14 +166,19 @@ pub(crate) fn room_of(dir: BorrowedFd<'_>, at: &[u8]) -> Room {
 }
 
 impl Surveyor<'_> {
-    fn part(&mut self, opener: &mut BlobOpener, part: &Part<'_>, site: &Site<'_>) -> Result<()> {
-        let handle = rustix::io::fcntl_dupfd_cloexec(&site.nearest, 0)
-            .map_err(|errno| RestoreError::io("open", shown(site.path), errno))?;
-        let mut dir = self.node(handle, PathLink::root(&part.base), PathLink::root(site.path), 0);
-        dir.is_there = site.is_there;
-        for name in &part.way {
+    fn part(&mut self, opener: &mut BlobOpener, selected: &Part<'_>, location: &Site<'_>) -> Result<()> {
+        let handle = rustix::io::fcntl_dupfd_cloexec(&location.nearest, 0)
+            .map_err(|errno| RestoreError::io("open", shown(location.path), errno))?;
+        let mut dir = self.node(
+            handle,
+            PathLink::root(&selected.base),
+            PathLink::root(location.path),
+            0,
+        );
+        dir.is_there = location.is_there;
+        for name in &selected.way {
             if let Some(conflict) = dir.fd().and_then(|fd| lookup::in_the_way(fd, name)) {
-                self.refuse(&dir, name, &part.entry, &conflict);
+                self.refuse(&dir, name, &selected.entry, &conflict);
                 return Ok(());
             }
             let Some(next) = self.below(&dir, name, 0, false) else {
@@ -179,34 +186,34 @@ impl Surveyor<'_> {
             };
             dir = next;
         }
-        let is_under = matches!(part.place, Place::Under);
-        dir.is_whole = !is_under && part.wanted.is_whole();
+        let is_entry = matches!(selected.place, Place::Under);
+        dir.is_whole = !is_entry && selected.wanted.is_whole();
         let dir = Rc::new(dir);
-        let EntryKind::Dir { node, .. } = part.entry.kind else {
-            return self.entry(opener, &dir, part.entry.clone());
+        let EntryKind::Dir { node, .. } = selected.entry.kind else {
+            return self.entry(opener, &dir, selected.entry.clone());
         };
-        let top = if !is_under {
-            self.count(&part.entry);
+        let top = if !is_entry {
+            self.count(&selected.entry);
             Some(dir)
-        } else if self.wants(&dir, &part.entry)? {
-            self.enter(&dir, &part.entry, part.wanted.is_whole())?
+        } else if self.wants(&dir, &selected.entry)? {
+            self.enter(&dir, &selected.entry, selected.wanted.is_whole())?
         } else {
             None
         };
         top.map_or(Ok(()), |top| {
-            walk::walk(opener, top, node, part.wanted.clone(), self)
+            walk::walk(opener, top, node, selected.wanted.clone(), self)
         })
     }
 
-    /// A directory that is there, and has these flags in the snapshot.
-    fn node(&mut self, handle: OwnedFd, path: PathLink, place: PathLink, flags: u32) -> Node {
+    /// Describes an existing directory, which has these inode flags in the snapshot.
+    fn node(&mut self, handle: OwnedFd, path: PathLink, host_path: PathLink, flags: u32) -> Node {
         let stat = fs::fstat(&handle).ok();
         let device = stat.map_or(0, |stat| stat.st_dev);
         self.rooms
             .entry(device)
-            .or_insert_with(|| room_of(handle.as_fd(), &place.path()));
+            .or_insert_with(|| room_of(handle.as_fd(), &host_path.path()));
         (self.block_sizes.entry(device)).or_insert_with(|| block_size(handle.as_fd()));
-        let refusal = fs::accessat(&handle, ".", Access::WRITE_OK, AtFlags::empty())
+        let write_error = fs::accessat(&handle, ".", Access::WRITE_OK, AtFlags::empty())
             .err()
             .filter(|errno| match *errno {
                 Errno::ACCESS => stat.is_some_and(|stat| stat.st_uid != rustix::process::geteuid().as_raw()),
@@ -218,33 +225,38 @@ impl Surveyor<'_> {
             nearest: Rc::new(handle),
             is_there: true,
             device,
-            refusal: refusal.filter(|_| !self.options.is_cluster()),
+            refusal: write_error.filter(|_| !self.options.is_cluster()),
             path,
-            place,
+            place: host_path,
             is_whole: false,
             leftovers: OnceCell::new(),
             open: Rc::clone(&self.open),
         }
     }
 
-    /// Whether the run lifts the protection of something that has these flags in the snapshot.
+    /// Whether the restore lifts the immutable and append-only flags of an entry that has these flags in the snapshot.
     fn lifts(&self, flags: u32) -> bool {
         flags & PROTECTING.bits() != 0 && !self.options.unprivileged
     }
 
-    fn below(&mut self, above: &Node, name: &[u8], flags: u32, is_whole: bool) -> Option<Node> {
-        let errno = match above.fd().map(|fd| open_dir(fd, name)) {
+    /// Describes a subdirectory, which need not exist. Returns `None` and reports a problem if it cannot be opened or
+    /// created.
+    fn below(&mut self, parent: &Node, name: &[u8], flags: u32, is_fully_selected: bool) -> Option<Node> {
+        let errno = match parent.fd().map(|fd| open_dir(fd, name)) {
             Some(Ok(handle)) => {
-                let node = self.node(handle, above.path.below(name), above.place.below(name), flags);
-                return Some(Node { is_whole, ..node });
+                let node = self.node(handle, parent.path.below(name), parent.place.below(name), flags);
+                return Some(Node {
+                    is_whole: is_fully_selected,
+                    ..node
+                });
             }
-            None | Some(Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => match above.refusal {
-                None => return Some(above.absent(name, is_whole)),
+            None | Some(Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => match parent.refusal {
+                None => return Some(parent.absent(name, is_fully_selected)),
                 Some(errno) => errno,
             },
             Some(Err(errno)) => errno,
         };
-        self.denied(above, name, 0, errno);
+        self.denied(parent, name, 0, errno);
         None
     }
 
@@ -263,17 +275,18 @@ impl Surveyor<'_> {
             .push(conflict.problem(dir.path.path_of(name), &shown(&dir.place.path_of(name))));
     }
 
-    /// The step of an entry, and what is there; none when that is all, and is noted.
+    /// Returns an entry's step and the status of the existing entry. Returns `None` if the entry is kept or refused,
+    /// which is recorded in the plan.
     fn step(&mut self, dir: &Node, entry: &Entry) -> Option<(Step, Option<Stat>)> {
         let name = &entry.name;
-        let twin = dir.twins.as_ref().and_then(|twins| {
-            let mut twins = twins.borrow_mut();
-            twins.add(name);
-            twins.find(dir.fd(), name, || {
+        let collision = dir.twins.as_ref().and_then(|collisions| {
+            let mut collisions = collisions.borrow_mut();
+            collisions.add(name);
+            collisions.find(dir.fd(), name, || {
                 ignores_case(dir.nearest.as_fd()).unwrap_or(false)
             })
         });
-        let (step, there) = match (twin, dir.fd()) {
+        let (step, existing) = match (collision, dir.fd()) {
             (Some(first), _) => (Step::Refuse(Conflict::Twin(first)), None),
             (None, Some(fd)) => lookup::step(fd, entry, !dir.is_whole, self.rules),
             (None, None) => (Step::Create, None),
@@ -282,22 +295,25 @@ impl Surveyor<'_> {
         match &step {
             Step::Refuse(conflict) => self.refuse(dir, name, entry, conflict),
             Step::KeepOwn => plan.own.add(totals(entry).1, || dir.path.path_of(name)),
-            // What stays anyway is not worth reading.
-            Step::Keep if there.is_some_and(|there| looks_same(dir, entry, &there)) => plan.same += 1,
+            // An entry that is kept anyway is not worth reading.
+            Step::Keep if existing.is_some_and(|existing| looks_same(dir, entry, &existing)) => {
+                plan.same += 1
+            }
             Step::Keep => plan.kept.add(totals(entry).1, || dir.path.path_of(name)),
-            Step::Create | Step::Merge | Step::Replace { .. } => return Some((step, there)),
+            Step::Create | Step::Merge | Step::Replace { .. } => return Some((step, existing)),
         }
         None
     }
 
-    fn is_same(&mut self, opener: &mut BlobOpener, dir: &Node, entry: &Entry, there: &Stat) -> Result<bool> {
+    fn is_same(&mut self, opener: &mut BlobOpener, dir: &Node, entry: &Entry, stat: &Stat) -> Result<bool> {
         let EntryKind::File { size, content, .. } = &entry.kind else {
-            return Ok(looks_same(dir, entry, there));
+            return Ok(looks_same(dir, entry, stat));
         };
-        // The very file that was saved, untouched. The run reads small ones all the same; of large ones it believes this walk.
+        // This is the inode that was backed up, and it is unchanged. The restore still reads small files; for large
+        // ones it trusts this survey, so they are compared here.
         let is_untouched =
-            (there.st_ino, lookup::times(there).1) == (entry.inode, entry.ctime) && !entry.changed_while_read;
-        if *size <= REWRITE_MIN && is_untouched && looks_same(dir, entry, there) {
+            (stat.st_ino, lookup::times(stat).1) == (entry.inode, entry.ctime) && !entry.changed_while_read;
+        if *size <= REWRITE_MIN && is_untouched && looks_same(dir, entry, stat) {
             return Ok(true);
         }
         let existing = dir.fd().and_then(|fd| Existing::open(fd, &entry.name));
@@ -315,7 +331,7 @@ impl Surveyor<'_> {
         Ok(is_same)
     }
 
-    /// Asks the store for the chunks of the small files that wait.
+    /// Checks that the store has the chunks of the waiting small files.
     fn flush(&mut self, opener: &mut BlobOpener) -> Result<()> {
         let waiting = std::mem::take(&mut self.waiting);
         let ids = |write: &Write| {
@@ -332,26 +348,26 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Whether each segment of a large file is in the store, or in the file that is there.
+    /// Checks that each segment of a large file is in the store or in the existing file.
     fn check_stored(&mut self, opener: &mut BlobOpener, write: &Write, content: &Content) -> Result<()> {
         let existing = write
             .dir
             .fd()
             .and_then(|fd| Existing::open(fd, &write.entry.name));
-        let asker = opener.reader().opener()?;
-        let mut ask = |segments: Vec<(u64, Segment)>| {
+        let query_opener = opener.reader().opener()?;
+        let mut check_batch = |segments: Vec<(u64, Segment)>| {
             let ids: HashSet<ChunkId> = segments
                 .iter()
                 .flat_map(|(_, segment)| chunks_of(segment))
                 .collect();
-            let missing = asker.missing(&Vec::from_iter(ids))?;
+            let missing = query_opener.missing(&Vec::from_iter(ids))?;
             for (offset, segment) in segments {
                 if let Some(id) = chunks_of(&segment).into_iter().find(|id| missing.contains(id))
                     && !existing
                         .as_ref()
-                        .is_some_and(|file| file.holds(offset, &segment, asker.keys(), &mut self.raw))
+                        .is_some_and(|file| file.holds(offset, &segment, query_opener.keys(), &mut self.raw))
                 {
-                    return Err(asker.why_missing(id));
+                    return Err(query_opener.why_missing(id));
                 }
             }
             self.check()
@@ -366,21 +382,21 @@ impl Surveyor<'_> {
                 if segments.len() < IDS_PER_QUERY {
                     Ok(())
                 } else {
-                    ask(std::mem::take(&mut segments))
+                    check_batch(std::mem::take(&mut segments))
                 }
             },
         )?;
-        ask(segments)
+        check_batch(segments)
     }
 
-    /// Enters a write into the plan, or why there will be none.
+    /// Adds a write to the plan, or records why its content is unavailable.
     fn note(
         &mut self,
         Write {
             dir,
             entry,
             step,
-            there,
+            there: existing,
         }: &Write,
         stored: Result<()>,
     ) -> Result<()> {
@@ -399,44 +415,44 @@ impl Surveyor<'_> {
         }
         self.count(entry);
         let allocated = |stat: &Stat| u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512);
-        let old = there
+        let old = existing
             .as_ref()
-            .filter(|there| there.st_nlink == 1 || LinkKey::of(entry).is_some())
+            .filter(|existing| existing.st_nlink == 1 || LinkKey::of(entry).is_some())
             .map_or(0, allocated);
         let names = entry
             .attributes
             .as_ref()
-            .and_then(|more| more.hard_link)
+            .and_then(|attrs| attrs.hard_link)
             .map_or(1, |link| link.names.max(1));
-        self.found.inodes += u64::from(names == 1 && there.is_none());
-        // How much of a sparse file is stored is not recorded.
+        self.found.inodes += u64::from(names == 1 && existing.is_none());
+        // The snapshot does not record how much of a sparse file is allocated.
         let new = if entry.is_sparse {
             old.min(size)
         } else {
             let block = self.block_sizes.get(&dir.device).copied().unwrap_or(1);
             size.checked_next_multiple_of(block).unwrap_or(size) / names
         };
-        let begun = dir.fd().filter(|_| size > REWRITE_MIN).and_then(|fd| {
-            let left = dir.leftovers.get_or_init(|| leftovers::left_in(fd));
-            lookup::stat(fd, leftovers::partial_of(left, &entry.name)?)
+        let partial = dir.fd().filter(|_| size > REWRITE_MIN).and_then(|fd| {
+            let temporary_names = dir.leftovers.get_or_init(|| leftovers::left_in(fd));
+            lookup::stat(fd, leftovers::partial_of(temporary_names, &entry.name)?)
         });
-        let new = new.saturating_sub(begun.as_ref().map_or(0, allocated));
-        let room = self.rooms.entry(dir.device).or_default();
-        room.written = room.written.saturating_add(new);
-        room.freed = room.freed.saturating_add(old / names);
-        if let Some(there) = there {
+        let new = new.saturating_sub(partial.as_ref().map_or(0, allocated));
+        let space = self.rooms.entry(dir.device).or_default();
+        space.written = space.written.saturating_add(new);
+        space.freed = space.freed.saturating_add(old / names);
+        if let Some(existing) = existing {
             self.found
                 .large
-                .replaced(there, entry, (dir.device, old.min(new)), path);
+                .replaced(existing, entry, (dir.device, old.min(new)), path);
         }
         Ok(())
     }
 
-    fn compare_permissions(&mut self, dir: &Node, entry: &Entry, there: Option<Stat>) {
-        let Some(there) = there else { return };
+    fn compare_permissions(&mut self, dir: &Node, entry: &Entry, existing: Option<Stat>) {
+        let Some(existing) = existing else { return };
         let owner = self.owners.map(|owners| owners.here(entry.uid, entry.gid));
-        if there.st_mode & 0o7777 != entry.mode
-            || owner.is_some_and(|owner| owner != (there.st_uid, there.st_gid))
+        if existing.st_mode & 0o7777 != entry.mode
+            || owner.is_some_and(|owner| owner != (existing.st_uid, existing.st_gid))
         {
             self.found
                 .plan
@@ -465,15 +481,15 @@ impl Surveyor<'_> {
 impl Visitor for Surveyor<'_> {
     type Dir = Rc<Node>;
 
-    fn wants(&mut self, above: &Rc<Node>, entry: &Entry) -> Result<bool> {
+    fn wants(&mut self, parent: &Rc<Node>, entry: &Entry) -> Result<bool> {
         if entry.left_out().is_some()
-            && above
+            && parent
                 .fd()
                 .is_some_and(|fd| lookup::stat(fd, &entry.name).is_some())
         {
             return Ok(false);
         }
-        let step = self.step(above, entry);
+        let step = self.step(parent, entry);
         if let Some((Step::Replace { is_newer }, _)) = step {
             let plan = &mut self.found.plan;
             let paths = if is_newer {
@@ -481,42 +497,52 @@ impl Visitor for Surveyor<'_> {
             } else {
                 &mut plan.older
             };
-            paths.add(0, || above.path.path_of(&entry.name));
+            paths.add(0, || parent.path.path_of(&entry.name));
         }
         Ok(step.is_some())
     }
 
-    fn enter(&mut self, above: &Rc<Node>, entry: &Entry, is_whole: bool) -> Result<Option<Rc<Node>>> {
-        let node = self.below(above, &entry.name, Attributes::flags_of(entry), is_whole);
-        if is_whole && self.rules.if_exists == IfExists::Replace {
-            let there = node.as_ref().and_then(|node| fs::fstat(node.fd()?).ok());
-            self.compare_permissions(above, entry, there);
+    fn enter(
+        &mut self,
+        parent: &Rc<Node>,
+        entry: &Entry,
+        is_fully_selected: bool,
+    ) -> Result<Option<Rc<Node>>> {
+        let node = self.below(
+            parent,
+            &entry.name,
+            Attributes::flags_of(entry),
+            is_fully_selected,
+        );
+        if is_fully_selected && self.rules.if_exists == IfExists::Replace {
+            let existing = node.as_ref().and_then(|node| fs::fstat(node.fd()?).ok());
+            self.compare_permissions(parent, entry, existing);
         }
         Ok(node.inspect(|_| self.count(entry)).map(Rc::new))
     }
 
     fn entry(&mut self, opener: &mut BlobOpener, dir: &Rc<Node>, entry: Entry) -> Result<()> {
-        let Some((step, there)) = self.step(dir, &entry) else {
+        let Some((step, existing)) = self.step(dir, &entry) else {
             return Ok(());
         };
-        let is_same = there.map_or(Ok(false), |there| self.is_same(opener, dir, &entry, &there));
+        let is_same = existing.map_or(Ok(false), |existing| self.is_same(opener, dir, &entry, &existing));
         let write = Write {
             dir: Rc::clone(dir),
             entry,
             step,
-            there,
+            there: existing,
         };
         let entry = &write.entry;
         match (is_same, dir.refusal, &entry.kind) {
             (Err(error), ..) => self.note(&write, Err(error))?,
             (Ok(true), ..) => {
                 self.found.plan.same += 1;
-                self.compare_permissions(dir, entry, there);
+                self.compare_permissions(dir, entry, existing);
                 self.found.report.bytes_kept += entry.size();
                 self.count(entry);
             }
             (_, Some(errno), _) => self.denied(dir, &entry.name, entry.size(), errno),
-            _ if there.is_some()
+            _ if existing.is_some()
                 && !self.lifts(Attributes::flags_of(entry))
                 && is_protected(dir, &entry.name) =>
             {
@@ -534,13 +560,13 @@ impl Visitor for Surveyor<'_> {
             }
             _ => {
                 self.waiting.push(write);
-                // Each holds its directory open.
-                let most = if self.is_crowded() {
+                // Each waiting file keeps its directory open.
+                let limit = if self.is_crowded() {
                     BATCH_DIRS.min(self.open_max)
                 } else {
                     IDS_PER_QUERY
                 };
-                if self.waiting.len() >= most {
+                if self.waiting.len() >= limit {
                     self.flush(opener)?;
                 }
             }

@@ -1,4 +1,4 @@
-//! The target of one restore: its handle, who we are, and what was done so far.
+//! The target directory of a restore: how it is opened, and the state that all workers share.
 
 use super::{
     content::large::LargeFiles,
@@ -34,10 +34,10 @@ use std::{
     },
 };
 
-/// Most file systems below one target that are synced one by one.
+/// Maximum number of file systems below one target that are synced individually.
 const FILE_SYSTEMS_MAX: usize = 64;
 
-/// A directory to restore to: by its path, or by a handle that is open already.
+/// A directory to restore to, given by its path or by an open handle.
 pub(crate) struct Destination {
     path: PathBuf,
     handle: Option<OwnedFd>,
@@ -46,7 +46,7 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// What lies at a path, or will. The way to it may lead through links.
+    /// A directory that exists or will be created at `path`. The path may contain symlinks.
     pub(crate) fn path(path: &Path) -> Self {
         Self {
             path: path.to_path_buf(),
@@ -55,7 +55,7 @@ impl Destination {
         }
     }
 
-    /// The directory of a handle; the path is only told.
+    /// An open directory. `path` is used only in messages.
     pub(crate) fn handle(path: &Path, handle: OwnedFd) -> Self {
         Self {
             path: path.to_path_buf(),
@@ -74,7 +74,7 @@ impl Destination {
         self.is_claimed || self.path == Path::new(std::ffi::OsStr::from_bytes(path))
     }
 
-    /// Opens the directory, and makes it first if it is absent.
+    /// Opens the directory, creating it if it is absent.
     pub(super) fn make(&self, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
         if let Some(handle) = &self.handle {
             return self.again(handle);
@@ -94,7 +94,7 @@ impl Destination {
         }
     }
 
-    /// Opens the directory if it is there, for a look at it alone.
+    /// Opens the directory for inspection, if it exists.
     pub(super) fn look(&self, allowed: Option<&AllowedTargets>) -> Result<Option<OwnedFd>> {
         match &self.handle {
             Some(handle) => self.again(handle).map(Some),
@@ -102,11 +102,11 @@ impl Destination {
         }
     }
 
-    /// Whether nothing is in it; an error where something is and may not be.
-    pub(super) fn is_empty(&self, there: &OwnedFd, in_place: bool) -> Result<bool> {
+    /// Whether the directory is empty. Fails if it has entries that this restore does not allow.
+    pub(super) fn is_empty(&self, dir: &OwnedFd, in_place: bool) -> Result<bool> {
         let target = self.path.display().to_string();
         let failed = |errno| RestoreError::io("list the target", &target, errno);
-        for entry in fs::Dir::read_from(there).map_err(failed)? {
+        for entry in fs::Dir::read_from(dir).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             match entry.file_name().to_bytes() {
                 b"." | b".." => {}
@@ -126,9 +126,9 @@ impl Destination {
         Ok(true)
     }
 
-    /// The directory for a plan, which looks at what is in it if it `is_compared`.
-    pub(super) fn site(&self, there: Option<&OwnedFd>, is_compared: bool) -> Result<Site<'_>> {
-        let above = || {
+    /// The location for the survey. Existing entries are compared only if `is_compared` is set.
+    pub(super) fn site(&self, dir: Option<&OwnedFd>, is_compared: bool) -> Result<Site<'_>> {
+        let nearest_ancestor = || {
             let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
             let open = |path| {
                 fs::open(path, flags, Mode::empty())
@@ -140,12 +140,12 @@ impl Destination {
         };
         Ok(Site {
             path: self.path.as_os_str().as_bytes(),
-            nearest: there.map_or_else(above, |there| self.again(there))?,
-            is_there: there.is_some() && is_compared,
+            nearest: dir.map_or_else(nearest_ancestor, |dir| self.again(dir))?,
+            is_there: dir.is_some() && is_compared,
         })
     }
 
-    /// A handle of our own, with its own place in the directory and its own lock.
+    /// Opens a new handle of the directory, with its own read position and its own lock.
     fn again(&self, handle: &OwnedFd) -> Result<OwnedFd> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         fs::openat(handle, ".", flags, Mode::empty())
@@ -153,48 +153,49 @@ impl Destination {
     }
 }
 
+/// The open target directory, and the settings and counters that all workers of a restore share.
 pub(super) struct Target {
     root: OwnedFd,
     pub(super) shown: String,
-    /// See [`super::Layout::Tree`].
+    /// Whether a database cluster is being restored, with [`super::Layout::Tree`].
     pub(super) is_cluster: bool,
     pub(super) rules: Rules,
     pub(super) began: Began,
     pub(super) large: LargeFiles,
     pub(super) deferred: Deferred,
-    /// What exists is replaced, under a temporary name first.
+    /// Whether entries may replace existing ones, and are therefore created under a temporary name.
     pub(super) replace: bool,
-    /// There may be what an earlier restore left.
+    /// Whether the target may contain files, including leftovers of an earlier restore.
     pub(super) in_place: bool,
-    /// What exists is compared first. Not where two trees of
-    /// one snapshot meet: they may be written at the same time.
+    /// Whether existing files are compared and reused. False if two trees of the snapshot overlap, because they may be
+    /// written concurrently.
     pub(super) rewrite: bool,
-    /// The target gives what is made in it access control lists of its own.
+    /// Whether the target has a default ACL, which new entries inherit.
     pub(super) inherits: bool,
-    /// Files of several names.
+    /// The files with several hard links.
     pub(super) links: HardLinks,
-    /// Only root may give files away and make devices.
+    /// Only root may change owners and create devices.
     pub(super) is_root: bool,
     pub(super) uid: u32,
     pub(super) gid: u32,
-    /// Whom things belong to here.
+    /// Maps the snapshot's owners to local IDs.
     pub(super) owners: OwnerMap,
     pub(super) problems: ProblemList,
-    /// What gives rights on this host is left out, and noted.
+    /// Whether privileges are stripped from entries and reported.
     pub(super) unprivileged: bool,
     pub(super) privileges_left: ProblemList,
     pub(super) counts: Counts,
     pub(super) progress: Arc<Progress>,
-    /// Handles of directories that are open now, and how many may be before the walk narrows.
+    /// The number of open directories. Beyond `open_dirs_max`, the walk narrows to one branch.
     pub(super) open_dirs: AtomicUsize,
     pub(super) open_dirs_max: usize,
     temporary: (String, AtomicU64),
-    /// One handle for each further file system that was met, by device number.
+    /// A handle for each file system that the restore has entered, with its device number.
     file_systems: Mutex<Vec<(u64, OwnedFd)>>,
 }
 
 impl Target {
-    /// Takes a directory that is open as the target.
+    /// Uses the open directory `root` as the target.
     pub(super) fn new(
         destination: &Destination,
         root: OwnedFd,
@@ -202,22 +203,22 @@ impl Target {
         overlap: bool,
         owners: OwnerMap,
         large: LargeFiles,
-        began: Began,
+        start_time: Began,
     ) -> Result<Arc<Self>> {
         let in_place = options.in_place;
-        let shown = destination.path.display().to_string();
+        let display_path = destination.path.display().to_string();
         let failed = |doing, source| RestoreError::Io {
             doing,
-            what: shown.clone(),
+            what: display_path.clone(),
             source,
         };
         if in_place {
-            // Two of them would take each other's files for left over.
+            // Two concurrent restores would treat each other's temporary files as leftovers.
             let locked = fs::flock(&root, fs::FlockOperation::NonBlockingLockExclusive);
-            // Any other error: some network file systems have no locks.
+            // Other errors are ignored, because some network file systems have no locks.
             if locked == Err(Errno::WOULDBLOCK) {
                 return Err(RestoreError::Target {
-                    target: shown,
+                    target: display_path,
                     reason: "another restore is running in it; wait for it to finish",
                 });
             }
@@ -228,20 +229,20 @@ impl Target {
         let device = fs::fstat(&root)
             .map_err(|e| failed("inspect the target", e.into()))?
             .st_dev;
-        let inherits = fs::fgetxattr(&root, "system.posix_acl_default", &mut [0_u8; 0]).is_ok();
+        let has_default_acl = fs::fgetxattr(&root, "system.posix_acl_default", &mut [0_u8; 0]).is_ok();
         let synced = root.try_clone().map_err(|e| failed("open the target", e))?;
         Ok(Arc::new(Self {
             root,
-            shown,
+            shown: display_path,
             is_cluster: options.is_cluster(),
             rules: options.rules(),
-            began,
+            began: start_time,
             large,
             deferred: Deferred::default(),
             replace: in_place || overlap,
             in_place,
             rewrite: in_place && !overlap,
-            inherits,
+            inherits: has_default_acl,
             links: HardLinks::default(),
             is_root: uid.is_root(),
             uid: uid.as_raw(),
@@ -254,7 +255,7 @@ impl Target {
             progress: Arc::clone(&options.progress),
             open_dirs: AtomicUsize::new(0),
             open_dirs_max: open_dirs_max(),
-            // Unlike any name that a snapshot has: nothing of ours is taken for something restored.
+            // The prefix is unique, so a temporary file cannot be mistaken for an entry of the snapshot.
             temporary: (format!("{PREFIX}{}", SnapshotId::generate()), AtomicU64::new(0)),
             file_systems: Mutex::new(vec![(device, synced)]),
         }))
@@ -272,12 +273,13 @@ impl Target {
         })
     }
 
-    /// Flags of the snapshot by which the protection of what is there may be lifted: none of another host's.
+    /// The snapshot flags that permit lifting the protection of an existing entry. Another host's snapshot permits
+    /// none.
     pub(super) fn trusted(&self, flags: u32) -> u32 {
         if self.unprivileged { 0 } else { flags }
     }
 
-    /// How the temporary names of this restore begin.
+    /// The prefix of this restore's temporary names.
     pub(super) fn temporary_prefix(&self) -> String {
         self.temporary.0.clone()
     }
@@ -287,7 +289,7 @@ impl Target {
         format!("{}-{n}", self.temporary.0).into_bytes()
     }
 
-    /// Remembers the file system of a directory that existed before, to be synced in the end.
+    /// Remembers the file system of an existing directory, so that it is synced at the end.
     pub(super) fn note_file_system(&self, dir: BorrowedFd<'_>) {
         let Ok(stat) = fs::fstat(dir) else { return };
         let mut known = self.file_systems.lock();
@@ -297,7 +299,7 @@ impl Target {
         }
     }
 
-    /// Everything that was written is on disk after this.
+    /// Makes everything that was written durable.
     pub(super) fn sync(&self) -> Result<()> {
         for (_, handle) in self.file_systems.lock().iter() {
             fs::syncfs(handle).map_err(|errno| RestoreError::io("sync the target", &self.shown, errno))?;
@@ -309,10 +311,10 @@ impl Target {
         if self.counts.owners_kept.load(Relaxed) > 0 {
             tracing::info!("ownership was not restored: this requires root");
         }
-        let left = self.counts.attributes_left.load(Relaxed);
-        if left > 0 {
+        let skipped = self.counts.attributes_left.load(Relaxed);
+        if skipped > 0 {
             tracing::warn!(
-                entries = left,
+                entries = skipped,
                 "extended attributes or flags were not restored: this requires root and a file system that \
                  supports them"
             );
@@ -324,7 +326,7 @@ impl Target {
         }
     }
 
-    /// A file of that size is restored.
+    /// Counts a restored file of this size.
     pub(super) fn count_file(&self, size: u64) {
         self.counts.files.fetch_add(1, Relaxed);
         self.counts.bytes.fetch_add(size, Relaxed);
@@ -337,12 +339,12 @@ impl Target {
     }
 }
 
-/// Directories that may be open before a walk narrows.
+/// The number of open directories at which a walk narrows to one branch.
 pub(super) fn open_dirs_max() -> usize {
     crate::bounds::OPEN_DIRS.min(raise_file_limit() / 4)
 }
 
-/// Lets this process open as many files as it may: every directory in work is held open.
+/// Raises the soft limit on open files to the hard limit, and returns it. Every directory in progress is kept open.
 fn raise_file_limit() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(

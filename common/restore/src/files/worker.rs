@@ -1,4 +1,4 @@
-//! What each thread does: fetch, open, write.
+//! The worker threads of a restore, which fetch, decrypt and write file content.
 
 use super::{
     content::{big_file::BigFile, direct::Staging, existing::Existing, sparse::data_ranges},
@@ -19,10 +19,10 @@ use std::{
     sync::Arc,
 };
 
-/// Small files that one worker writes before it waits for the disk to have them; one wait then does for most of them.
+/// The number of small files that a worker writes before it syncs them. The first sync then covers most of them.
 const SYNCED_TOGETHER: usize = 16;
 
-/// A small file that is whole and has yet to get its name.
+/// A small file that is complete but may still have a temporary name.
 struct Written {
     dir: Arc<Dir>,
     entry: Entry,
@@ -31,7 +31,7 @@ struct Written {
 }
 
 impl Written {
-    /// `replaces`: something gives way to it.
+    /// Gives the file its final name. If it `replaces` an existing entry, it is synced first.
     fn commit(self, replaces: bool) -> Result<()> {
         let Self {
             dir,
@@ -59,28 +59,28 @@ impl Written {
             .or_else(|error| dir.give_up(&entry, error))
     }
 
-    /// All of them, also after an error.
+    /// Commits all files, even after an error.
     fn commit_all(waiting: &mut Vec<Self>) -> Result<()> {
         let outcomes: Vec<_> = waiting.drain(..).map(|written| written.commit(true)).collect();
         outcomes.into_iter().collect()
     }
 }
 
-/// A piece of work.
+/// A unit of work for one worker.
 pub(super) enum Task {
-    /// Small files, whole.
+    /// A batch of small files.
     Files {
         files: Vec<(Arc<Dir>, Entry)>,
         bytes: usize,
     },
-    /// One that may be there already, and is replaced as a whole if it differs.
+    /// A file that may already exist. It is replaced entirely if it differs.
     Replace {
         dir: Arc<Dir>,
         entry: Entry,
         segments: Vec<Segment>,
         bytes: usize,
     },
-    /// A part of a large one.
+    /// A region of a large file.
     Region {
         file: Arc<BigFile>,
         offset: u64,
@@ -92,7 +92,7 @@ pub(super) enum Task {
 pub(super) struct Worker {
     reader: SegmentReader,
     raw: Vec<u8>,
-    /// What was there before.
+    /// A buffer for the content of existing files.
     there: Vec<u8>,
     staging: Staging,
 }
@@ -107,19 +107,19 @@ impl Worker {
         })
     }
 
-    /// Does one piece. Errors are those that end the restore; others are noted.
+    /// Runs one task. Returns only errors that abort the restore; others are recorded as problems.
     pub(super) fn work(&mut self, task: Task, pool: &Pool<'_, Task>) -> Result<()> {
         match task {
             Task::Files { mut files, bytes } => {
                 files.retain(|(dir, entry)| !dir.target.rewrite || !self.is_there(dir, entry, &whole(entry)));
-                let _held = pool.hold(bytes, CONTENT_IN_FLIGHT);
+                let _reservation = pool.hold(bytes, CONTENT_IN_FLIGHT);
                 let segments: Vec<Segment> = files.iter().flat_map(|(_, entry)| whole(entry)).collect();
                 let fetched = self.reader.fetch(&segments)?;
                 let mut waiting = Vec::new();
                 let outcome = files.into_iter().try_for_each(|(dir, entry)| {
                     pool.check()?;
                     let (file, temporary) = match self.small_file(&dir, &entry, &fetched) {
-                        Ok(made) => made,
+                        Ok(created) => created,
                         Err(error) => return dir.give_up(&entry, error),
                     };
                     let written = Written {
@@ -131,11 +131,11 @@ impl Worker {
                     if !written.dir.replaces(&written.entry.name) {
                         return written.commit(false);
                     }
-                    // Starts the writing, and does not wait for it.
+                    // Starts writeback without waiting for it.
                     let _ = rustix::fs::fadvise(&written.file, 0, None, rustix::fs::Advice::DontNeed);
-                    let most = SYNCED_TOGETHER.min(written.dir.target.open_dirs_max / SYNCED_TOGETHER);
+                    let batch_len = SYNCED_TOGETHER.min(written.dir.target.open_dirs_max / SYNCED_TOGETHER);
                     waiting.push(written);
-                    if waiting.len() < most {
+                    if waiting.len() < batch_len {
                         Ok(())
                     } else {
                         Written::commit_all(&mut waiting)
@@ -152,7 +152,7 @@ impl Worker {
                 if self.is_there(&dir, &entry, &segments) {
                     return Ok(());
                 }
-                let _held = pool.hold(bytes, CONTENT_IN_FLIGHT);
+                let _reservation = pool.hold(bytes, CONTENT_IN_FLIGHT);
                 match BigFile::beside(&dir, &entry) {
                     Ok(file) => {
                         let outcome = self.region(&file, 0, &segments);
@@ -168,14 +168,14 @@ impl Worker {
                 segments,
                 bytes,
             } => {
-                let _held = pool.hold(bytes, CONTENT_IN_FLIGHT);
+                let _reservation = pool.hold(bytes, CONTENT_IN_FLIGHT);
                 let outcome = self.region(&file, offset, &segments);
                 outcome.or_else(|error| file.fail(error))
             }
         }
     }
 
-    /// Whether a file is there as it should be; only its attributes may have been put right.
+    /// Whether an identical file already exists. If so, its attributes are corrected and it counts as restored.
     fn is_there(&mut self, dir: &Arc<Dir>, entry: &Entry, segments: &[Segment]) -> bool {
         let Some(existing) = Existing::open(dir.fd(), &entry.name).filter(|file| file.len() == entry.size())
         else {
@@ -193,7 +193,7 @@ impl Worker {
     }
 
     fn region(&mut self, file: &BigFile, offset: u64, segments: &[Segment]) -> Result<()> {
-        // What an earlier region left behind when it failed.
+        // Discard content that a failed earlier region left behind.
         self.staging.clear();
         self.fill_region(file, offset, segments)?;
         self.staging.flush(file)?;
@@ -220,7 +220,7 @@ impl Worker {
                 }
                 continue;
             }
-            // Runs of the same content, as in images that were filled with zeros, are opened once.
+            // A run of identical segments, as in a zero-filled disk image, is decrypted only once.
             if last != Some(segment) {
                 self.reader.read(segment, &fetched, &mut self.raw)?;
                 last = Some(segment);
@@ -242,7 +242,7 @@ impl Worker {
         fetched: &HashMap<ChunkId, Fetched>,
     ) -> Result<(OwnedFd, Option<Vec<u8>>)> {
         let chunks = inline(entry);
-        // Before the file is made: one whose only chunk is damaged leaves no trace.
+        // Decrypt before creating the file, so that nothing is created if its only chunk is corrupt.
         if let [first, ..] = chunks {
             self.reader
                 .opener()
@@ -274,12 +274,12 @@ impl Worker {
     }
 }
 
-/// The same as segments.
+/// A file's inline chunks as segments.
 fn whole(entry: &Entry) -> Vec<Segment> {
     inline(entry).iter().copied().map(Segment::Whole).collect()
 }
 
-/// The chunks of a file that stand in its entry.
+/// The chunks that are listed directly in a file's entry.
 pub(super) fn inline(entry: &Entry) -> &[ChunkRef] {
     match &entry.kind {
         EntryKind::File {
@@ -290,14 +290,9 @@ pub(super) fn inline(entry: &Entry) -> &[ChunkRef] {
     }
 }
 
-/// Writes content at its place; into a file that is as long as it will be, only what is not zeros.
-fn write_all(
-    file: BorrowedFd<'_>,
-    offset: u64,
-    content: &[u8],
-    leaves_zeros_out: bool,
-) -> rustix::io::Result<()> {
-    if leaves_zeros_out {
+/// Writes content at `offset`. With `skips_zeros`, the file must have its final size, and blocks of zeros are omitted.
+fn write_all(file: BorrowedFd<'_>, offset: u64, content: &[u8], skips_zeros: bool) -> rustix::io::Result<()> {
+    if skips_zeros {
         return data_ranges(offset, content)
             .try_for_each(|range| write_at(file, offset + range.start as u64, &content[range]));
     }

@@ -175,12 +175,12 @@ impl Stream {
     /// Fails if the directory cannot hold the data.
     fn open_temporary_dir(&self, job: &RestoreJob<'_>) -> Result<OwnedFd> {
         let dir = target_dir::make(&job.dir, target_dir::PRIVATE, None)?;
-        let mut room = room_of(dir.as_fd(), job.dir.as_os_str().as_bytes());
-        room.written = self.size;
-        if room.is_exact && !room.is_enough() && !job.options.no_space_check {
+        let mut space = room_of(dir.as_fd(), job.dir.as_os_str().as_bytes());
+        space.written = self.size;
+        if space.is_exact && !space.is_enough() && !job.options.no_space_check {
             let message = format!(
                 "the restore needs {self} of temporary space, and {} is free; set TMPDIR, or `scratch` on an agent, to a larger file system",
-                format_size(room.free)
+                format_size(space.free)
             );
             return Err(CommandError::new(ErrorKind::NoSpace, message).into());
         }

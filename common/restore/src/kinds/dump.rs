@@ -22,7 +22,7 @@ use std::{ops::RangeInclusive, path::PathBuf, sync::Arc};
 /// The major versions whose package directories are searched.
 const MAJORS: RangeInclusive<u32> = 13..=30;
 const JOBS_MAX: usize = 64;
-/// The default is the number of cores, up to this limit.
+/// The default number of jobs is the number of cores, up to this limit.
 const DEFAULT_JOBS_MAX: usize = 4;
 
 /// The options that a restore job may pass to an agent.
@@ -138,7 +138,7 @@ impl DumpRestorer {
                     return Ok(dumped);
                 }
                 let restored = archive.restore_database(name, false)?;
-                // The dump may be intact, but this host cannot show it.
+                // The dump may be intact, but this host cannot verify it without the extension.
                 if let Some(error) = restored.skipped_extension {
                     return Err(DumpError::new(ErrorKind::Unsupported, error.to_string()));
                 }

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use unfinished::Marker;
 use work_copy::{Contents, WorkCopy};
 
-/// The number of failed repositories that an error lists.
+/// Maximum number of failed repositories that an error lists.
 const LISTED_FAILURES_MAX: usize = 5;
 
 /// The [`Restorer`] for Git. Its fields are the options that a restore job may pass to an agent.

@@ -19,7 +19,7 @@ use std::{
 pub struct PathFilter(Vec<Pattern>);
 
 impl PathFilter {
-    /// Reads the patterns.
+    /// Parses the patterns.
     pub fn new<'p>(patterns: impl IntoIterator<Item = &'p [u8]>) -> Self {
         let patterns = patterns.into_iter().map(|pattern| match pattern.first() {
             Some(b'/') => Pattern::new(pattern),
@@ -99,7 +99,7 @@ impl LogDirectory {
     /// Appends to the file at a log's path below the directory.
     ///
     /// # Errors
-    /// If the path leads out of the directory; those of the file system.
+    /// If the path leads out of the directory, or a file system operation fails.
     pub fn append(&mut self, log: &[u8], bytes: &[u8]) -> Result<()> {
         if self.current.as_ref().is_none_or(|(current, _)| current != log) {
             self.flush()?;
@@ -117,7 +117,7 @@ impl LogDirectory {
     /// Makes the files durable, and returns their number.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// If writing or syncing fails.
     pub fn finish(mut self) -> Result<u64> {
         self.flush()?;
         fs::syncfs(&self.dir).map_err(|errno| RestoreError::io("sync", "the restored logs", errno))?;

@@ -1,4 +1,5 @@
-//! An open directory. The server's account may own it, so no operation follows a symbolic link.
+//! File operations relative to an open directory. The server's account may own the directory, so no operation follows a
+//! symbolic link.
 
 use crate::{RestoreError, Result, kinds::postgres::RunAs, target_dir::PRIVATE};
 use rustix::fs::{self, Mode, OFlags};

@@ -1,15 +1,23 @@
-//! Physical backups of PostgreSQL, brought back as a data directory that a server starts from.
+//! Restores a physical PostgreSQL backup to a data directory from which a server can start.
 //!
-//! A snapshot of one has these trees: the data directory without `global/pg_control` and the content of `pg_wal`
-//! ([`DATA`]), the content of each tablespace's location ([`TABLESPACES`]`/OID`), the WAL that makes it consistent
-//! ([`WAL`]), and what belongs to the backup itself ([`BACKUP`]): `backup.json`, `backup_label`, `tablespace_map` if
-//! there are tablespaces, `pg_control`, and configuration from outside the data directory ([`SavedConfig`]).
+//! The snapshot has these trees:
 //!
-//! Two things must never happen: that a server starts from half a directory, and that a restore writes over a cluster
-//! that was not meant. So `global/pg_control`, without which no server starts, comes last, when everything else is on
-//! disk; and what lies in the targets is looked at before anything is written. `plan` decides, without I/O; `look`
-//! sees; `apply` acts, through handles of directories, like every restore. A third must not either: that the restored
-//! cluster archives WAL where its origin does. So its `postgresql.auto.conf` turns archiving off, unless it is a standby.
+//! - [`DATA`]: the data directory, without `global/pg_control` and the content of `pg_wal`.
+//! - [`TABLESPACES`]`/OID`: the content of each tablespace's location.
+//! - [`WAL`]: the WAL that makes the backup consistent.
+//! - [`BACKUP`]: `backup.json`, `backup_label`, `tablespace_map` if there are tablespaces, `pg_control`, and
+//!  configuration from outside the data directory ([`SavedConfig`]).
+//!
+//! The restore gives three guarantees:
+//!
+//! - A server never starts from an incomplete directory. `global/pg_control`, which a server requires, is
+//!  written last, once everything else is durable.
+//! - An unintended cluster is never overwritten. The targets are inspected before anything is written.
+//! - The restored cluster does not archive WAL to the original's destination. Its `postgresql.auto.conf`
+//!  turns archiving off, unless it is a standby.
+//!
+//! `inspect` examines the targets, `plan` decides without I/O, and `apply` writes through directory handles,
+//! like every restore.
 
 mod apply;
 mod backup;
@@ -58,42 +66,44 @@ pub use holdfast_postgres::{
 use crate::{AllowedTargets, RestoreOptions, Result, Snapshot, read::verify::CancelOnDrop};
 use std::{ffi::OsString, path::PathBuf, sync::Arc};
 
-/// Path of the tree of the data directory.
+/// The path of the data directory's tree.
 pub const DATA: &str = "/postgresql/data";
-/// Above the trees of tablespaces, each named by its OID.
+/// The parent path of the tablespace trees, each of which is named by its OID.
 pub const TABLESPACES: &str = "/postgresql/tablespaces";
-/// Path of the tree of WAL segments and timeline histories.
+/// The path of the tree with WAL segments and timeline histories.
 pub const WAL: &str = "/postgresql/wal";
-/// Path of the tree of what belongs to the backup itself.
+/// The path of the tree with the backup's metadata.
 pub const BACKUP: &str = "/postgresql/backup";
 
 /// The file that marks a data directory whose restore has not finished.
 pub const UNFINISHED_MARKER: &str = marker::NAME;
 
-/// What an operator asks for.
+/// The parameters of a cluster restore.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// The data directory to be: an absolute path.
+    /// The absolute path of the data directory to create.
     pub dir: PathBuf,
-    /// Places of tablespaces that do not go to their own: `OID=DIR`, `NAME=DIR` or `LOCATION=DIR`.
+    /// New locations of tablespaces: `OID=DIR`, `NAME=DIR` or `LOCATION=DIR`.
     pub tablespaces: Vec<OsString>,
-    /// The data directory may hold an unfinished restore, or an older state, of the same cluster.
+    /// Allows the data directory to contain an unfinished restore, or an older state, of the same cluster.
     pub in_place: bool,
-    /// Where the server recovers to; none: the end of the backup, without telling the server anything.
+    /// The recovery target. With `None`, the server recovers to the end of the backup and gets no recovery settings.
     pub recover_to: Option<RecoverTo>,
-    /// Whether WAL is refused that makes tablespaces where something else lies; not where the caller judges
+    /// Whether to refuse WAL that creates a tablespace in a location that is in use. False if the caller checks
     /// [`PostgresReport::made_elsewhere`] itself.
     pub guards_tablespaces: bool,
-    /// Recover to the latest state also where the cluster that is replaced has WAL that would go on from there, but does not
-    /// connect with the archive; and where replay would end at a damaged record.
+    /// Recovers to the latest state even if the replaced cluster has later WAL that does not connect with the archive,
+    /// or if replay would end at a damaged record.
     pub accept_loss: bool,
-    /// Whether it is refused when there seems to be no room.
+    /// Whether to refuse the restore if free space appears insufficient.
     pub checks_space: bool,
-    /// Where the cluster may lie, its tablespaces and those that replay makes included; none: wherever it is sent.
+    /// The directories that may contain the cluster and its tablespaces, including those that replay creates. `None`
+    /// allows any location.
     pub allowed: Option<AllowedTargets>,
 }
 
-/// Where a restore would put the tablespaces that lie outside the data directory. `moved` is as in [`Request::tablespaces`].
+/// Where a restore would put the tablespaces that are outside the data directory. `moved` is as in
+/// [`Request::tablespaces`].
 ///
 /// # Errors
 /// `Invalid` for a mapping that matches no tablespace or several.
@@ -102,15 +112,15 @@ pub fn tablespace_targets(backup: &Backup, moved: &[String]) -> Result<Vec<Table
     Ok(plan::targets_of(&backup.manifest, &moved)?)
 }
 
-/// Makes a data directory of a snapshot. Of `options`, what says where and what is not used: the whole cluster goes
-/// where `request` says, and in place also what the snapshot does not have is removed.
+/// Restores a snapshot as a data directory. The selection and layout in `options` are ignored: the entire cluster goes
+/// where `request` specifies, and an in-place restore also deletes files that the snapshot lacks.
 ///
-/// When it returns with `complete`, everything is on disk. When it does not, or fails, or is interrupted, no server
-/// starts from the directory, and the same request with `in_place` goes on.
+/// If the report is `complete`, everything is durable. Otherwise, or after an error or interruption, no server can
+/// start from the directory, and the same request with `in_place` resumes the restore.
 ///
 /// # Errors
-/// `Conflict` for targets that must not be written to, `Denied` for those that are not allowed, `Invalid` for tablespaces that make no sense, `Corrupt` for a
-/// backup that contradicts itself; those of [`crate::restore`].
+/// `Conflict` if a target must not be overwritten, `Denied` if it is not allowed, `Invalid` for a bad tablespace
+/// mapping, `Corrupt` for an inconsistent backup, and the errors of [`crate::restore`].
 pub async fn restore(
     snapshot: &Snapshot,
     backup: &Backup,

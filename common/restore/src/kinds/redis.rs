@@ -41,7 +41,7 @@ pub struct Options {
 
 /// The [`Restorer`] for Redis. All fields except `options` must come from the local host.
 pub struct RedisRestorer {
-    /// What to do.
+    /// The options of the restore.
     pub options: Options,
     /// The running server that receives the keys; `None` restores a data directory.
     pub into: Option<InstanceConfig>,
@@ -53,11 +53,11 @@ pub struct RedisRestorer {
     pub streams: Option<StreamReader>,
 }
 
-/// Checks that one of `programs` can load the snapshot, if the restore runs a server. `loads` says that the caller starts one
-/// or restores into one; a snapshot with an AOF always needs one.
+/// Checks that one of `programs` can load the snapshot, if the restore needs a server. Set `loads` if the caller starts
+/// a server or restores into one. A snapshot with an AOF always needs a server.
 ///
 /// # Errors
-/// `Unsupported` if none can; those of reading the snapshot.
+/// `Unsupported` if no program can load it; errors from reading the snapshot.
 pub async fn check_programs(snapshot: &Snapshot, programs: Vec<PathBuf>, loads: bool) -> Result<()> {
     let this = snapshot.clone();
     snapshot

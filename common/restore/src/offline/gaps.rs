@@ -1,7 +1,7 @@
-//! What a store lacks, as when copying it ended early.
+//! Finds the objects that a store lacks, for example after an incomplete copy.
 //!
-//! The copy of the catalog names the roots and packs that should be there. Trees are walked only where a listing does not settle
-//! it: in vaults that lack such a pack, and from roots that are newer than that copy.
+//! The catalog backup lists the roots and packs that should exist. Trees are walked only where a listing cannot decide:
+//! in vaults that lack a listed pack, and from roots that are newer than the catalog backup.
 
 use super::{Recovery, Refused};
 use crate::{BlobSource as _, Result, StoreSource, bounds::NODES_PER_FETCH, read::source::Candidate};
@@ -14,23 +14,23 @@ use std::{
     sync::Arc,
 };
 
-/// What should be in a store and is not.
+/// The data that a store should contain but does not.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Gaps {
-    /// It holds backups, and no copy of the catalog that says which there should be.
+    /// The store holds backups, but no catalog backup that lists which ones should exist.
     pub lacks_catalog: bool,
-    /// Snapshots of which there is no root, each with the time when it was finished.
+    /// The snapshots whose root is missing, each with its finish time.
     pub missing: Vec<(SourceRef, SnapshotId, UnixMillis)>,
     /// Snapshots that lack some of their content.
     pub incomplete: BTreeSet<SnapshotId>,
-    /// How many pages of archived WAL are missing or lack content.
+    /// For each source, the number of journal pages that are missing or incomplete.
     pub pages: BTreeMap<SourceRef, u64>,
-    /// Packs that the service refuses. Snapshots and pages that need them count as incomplete.
+    /// Packs that the storage service refuses to return. Snapshots and pages that need them count as incomplete.
     pub unreadable: Vec<Refused>,
 }
 
 impl Recovery {
-    /// When the newest copy of the catalog was written, if that is known.
+    /// When the newest catalog backup was written, if known.
     #[must_use]
     pub fn catalog_time(&self) -> Option<UnixMillis> {
         self.inventory
@@ -39,13 +39,13 @@ impl Recovery {
             .filter(|at| *at > 0)
     }
 
-    /// The cluster's generation in the newest copy of the catalog.
+    /// The cluster's generation in the newest catalog backup.
     #[must_use]
     pub fn catalog_generation(&self) -> Option<u64> {
         Some(self.inventory.as_ref()?.meta.as_ref()?.generation)
     }
 
-    /// The roots that are missing. Reads nothing.
+    /// Reports the missing roots, without reading from the store.
     #[must_use]
     pub fn missing_roots(&self) -> Gaps {
         let mut gaps = Gaps::default();
@@ -65,7 +65,7 @@ impl Recovery {
             .iter()
             .filter(|record| record.deleted_at == 0 && is_absent(&record.id))
         {
-            // Copies of version 1 were not written again after a deletion.
+            // Version 1 catalog backups were not rewritten after a deletion.
             let is_newer =
                 |root: &Root| root.clear.source == record.source && root.clear.sequence > record.sequence;
             if inventory.written_at > 0 || !self.roots.values().any(is_newer) {
@@ -81,10 +81,10 @@ impl Recovery {
         gaps
     }
 
-    /// Everything that is missing. Content is looked for, not read.
+    /// Reports all missing roots and content. Content is only checked for existence, not read.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn gaps(&self) -> Result<Gaps> {
         let mut gaps = self.missing_roots();
         let (mut packs, mut archived, mut unreadable) = (HashMap::new(), HashSet::new(), BTreeMap::new());
@@ -102,12 +102,13 @@ impl Recovery {
             }
         }
         gaps.lacks_catalog = self.inventory.is_none() && !(packs.is_empty() && self.hashes.is_empty());
-        let (mut listed, mut of_vaults, mut whole) = (HashSet::new(), HashMap::new(), HashSet::new());
+        let (mut listed, mut packs_by_vault, mut complete_vaults) =
+            (HashSet::new(), HashMap::new(), HashSet::new());
         if let Some(inventory) = &self.inventory {
             listed.extend(inventory.snapshots.iter().map(|record| record.id));
             listed.extend(inventory.pages.iter().flat_map(|(_, pages)| pages).copied());
             for content in &inventory.contents {
-                let there: Vec<_> = content
+                let present: Vec<_> = content
                     .packs
                     .iter()
                     .filter_map(|mark| packs.remove(mark))
@@ -116,27 +117,28 @@ impl Recovery {
                         ..pack
                     })
                     .collect();
-                // An archived pack may have been restored temporarily, which only reading it shows.
-                let is_online = there.iter().all(|pack| !archived.contains(&pack.id));
-                whole.extend((is_online && there.len() == content.packs.len()).then_some(content.vault));
-                of_vaults.insert(content.vault, there);
+                // An archived pack may have been restored temporarily, which can only be detected by reading it.
+                let is_online = present.iter().all(|pack| !archived.contains(&pack.id));
+                complete_vaults
+                    .extend((is_online && present.len() == content.packs.len()).then_some(content.vault));
+                packs_by_vault.insert(content.vault, present);
             }
         }
         for vault in self.vaults.keys() {
-            let is_in_doubt = |root: &&Root| {
+            let needs_walk = |root: &&Root| {
                 root.clear.vault == *vault
-                    && !(whole.contains(vault) && listed.contains(&root.clear.snapshot))
+                    && !(complete_vaults.contains(vault) && listed.contains(&root.clear.snapshot))
             };
             let roots: Vec<&Root> = self
                 .roots
                 .values()
                 .chain(self.pages.values())
-                .filter(is_in_doubt)
+                .filter(needs_walk)
                 .collect();
             if roots.is_empty() {
                 continue;
             }
-            let mut candidates = of_vaults.remove(vault).unwrap_or_default();
+            let mut candidates = packs_by_vault.remove(vault).unwrap_or_default();
             candidates.extend(packs.values().copied());
             let source = StoreSource::lazy(Arc::clone(&self.store), *vault, candidates);
             let mut complete = IdSet::default();
@@ -158,7 +160,8 @@ impl Recovery {
     }
 }
 
-/// Whether all that a root reaches is stored. Then its nodes are added to `complete`, below which nothing is looked at again.
+/// Whether every blob reachable from a root is stored. If so, its nodes are added to `complete`, so that their subtrees
+/// are not checked again.
 async fn is_complete(source: &StoreSource, root: &Root, complete: &mut IdSet<14>) -> Result<bool> {
     let (mut seen, mut nodes) = (HashSet::new(), Vec::new());
     let mut links = root.clear.links.0.clone();

@@ -1,4 +1,5 @@
-//! What recovery reads of a copy of the catalog: what the store should hold, and the key objects once more.
+//! Reads the parts of a catalog backup that an offline restore needs: the expected contents of the store, and a second
+//! copy of the key objects.
 
 use super::{Cause, Recovery, Refused};
 use crate::{RestoreError, Result};
@@ -11,7 +12,7 @@ use holdfast_store::{Area, ObjectKind};
 use serde::Deserialize;
 use std::collections::HashSet;
 
-/// Some of the records that controllers write. Version 1 has no time, contents or pages.
+/// A subset of the records in a catalog backup. Version 1 has no `written_at`, `contents` or `pages`.
 #[derive(Deserialize)]
 pub(super) struct Inventory {
     #[serde(default)]
@@ -22,7 +23,7 @@ pub(super) struct Inventory {
     pub snapshots: Vec<SnapshotRecord>,
     #[serde(default)]
     pub contents: Vec<VaultContent>,
-    /// Pages that hold the archived WAL of each source.
+    /// The journal pages of each source.
     #[serde(default)]
     pub pages: Vec<(SourceRef, Vec<SnapshotId>)>,
 }
@@ -53,7 +54,7 @@ pub(super) struct SnapshotRecord {
 pub(super) struct VaultContent {
     pub vault: VaultId,
     pub key_objects: Vec<Vec<u8>>,
-    /// By `catalog_copy::pack_mark`.
+    /// The vault's packs, each identified by its `catalog_copy::pack_mark`.
     pub packs: Vec<u64>,
 }
 
@@ -74,16 +75,16 @@ impl Inventory {
 }
 
 impl Recovery {
-    /// The newest copy that the kit opens.
+    /// The newest catalog backup that the kit can decrypt.
     pub(super) async fn newest_inventory(&mut self, kit: &RecoveryKit) -> Result<Option<Inventory>> {
-        // No restore depends on a copy, so that it goes on where none can be listed.
-        let copies = match self.list(Area::Catalog).await {
+        // A restore does not depend on a catalog backup, so continue if none can be listed.
+        let backups = match self.list(Area::Catalog).await {
             Err(RestoreError::Store(error)) if error.is_denied() || error.is_outage() => {
                 return Err(error.into());
             }
-            copies => copies.unwrap_or_default(),
+            backups => backups.unwrap_or_default(),
         };
-        for listed in copies.iter().rev() {
+        for listed in backups.iter().rev() {
             let bytes = match self.store.get(&listed.name, COPY_MAX).await {
                 Ok(bytes) => bytes,
                 Err(error) if error.is_denied() || error.is_unreadable() => {
@@ -103,15 +104,17 @@ impl Recovery {
         Ok(None)
     }
 
-    /// The records that a takeover goes by; empty without any. Of each catalog's newest copy it is the one that knows most snapshots:
-    /// a controller that lost its state writes newer copies for the same kit.
+    /// The catalog records on which a takeover is based; empty if there are none.
+    ///
+    /// A controller that lost its state writes newer backups of a different catalog for the same kit. So this takes the
+    /// newest backup of each catalog, and returns the one that knows the most snapshots.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn catalog_records(&self, kit: &RecoveryKit) -> Result<Vec<u8>> {
-        let (mut best, mut most, mut catalogs) = (Vec::new(), None, HashSet::new());
+        let (mut best, mut best_count, mut catalogs) = (Vec::new(), None, HashSet::new());
         for listed in self.list(Area::Catalog).await?.iter().rev() {
-            // The names of one catalog's copies end alike.
+            // The names of one catalog's backups end in the same four bytes.
             if let Some(ObjectKind::Catalog([.., a, b, c, d])) = listed.name.kind()
                 && !catalogs.contains(&[a, b, c, d])
                 && let Ok(bytes) = self.store.get(&listed.name, COPY_MAX).await
@@ -119,15 +122,15 @@ impl Recovery {
                 && let Ok(inventory) = rmp_serde::from_slice::<Inventory>(&records)
             {
                 catalogs.insert([a, b, c, d]);
-                let known = Some(
+                let count = Some(
                     inventory
                         .snapshots
                         .iter()
                         .filter(|record| self.roots.contains_key(&record.id))
                         .count(),
                 );
-                if known > most {
-                    (best, most) = (records.to_vec(), known);
+                if count > best_count {
+                    (best, best_count) = (records.to_vec(), count);
                 }
             }
         }

@@ -1,19 +1,19 @@
-//! Objects of a store that recovery cannot use, by what helps.
+//! Store objects that an offline restore cannot use, classified by remedy.
 
 use crate::{RestoreError, error::cause::Cause};
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_store::{ObjectName, StoreError};
 
-/// An object of the store that is not believed.
+/// A store object that was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refused {
     /// Its name in the store.
     pub object: String,
-    /// What helps follows from this.
+    /// The cause, which determines the advice.
     pub cause: Cause,
-    /// The kind of the reason.
+    /// The kind of the error.
     pub kind: ErrorKind,
-    /// Why.
+    /// The error message.
     pub reason: String,
 }
 
@@ -23,7 +23,7 @@ impl Refused {
             return Self::by_service(name, reason.clone());
         }
         let kind = match error.kind() {
-            // Whatever it is, the object is not what its name says.
+            // Whatever the error, the object's content does not match its name.
             ErrorKind::Invalid | ErrorKind::NotFound => ErrorKind::Denied,
             kind => kind,
         };
@@ -39,7 +39,7 @@ impl Refused {
         }
     }
 
-    /// An object that the storage service refuses.
+    /// An object that the storage service refuses to return.
     pub(super) fn by_service(name: &ObjectName, reason: String) -> Self {
         Self {
             object: name.to_string(),
@@ -49,7 +49,7 @@ impl Refused {
         }
     }
 
-    /// A root of a vault whose keys could not be had.
+    /// A root whose vault's keys are unavailable.
     pub(super) fn without_key(name: &ObjectName, cause: Cause) -> Self {
         Self {
             object: name.to_string(),

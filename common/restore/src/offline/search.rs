@@ -1,6 +1,6 @@
-//! The order in which packs are searched for a snapshot's blobs.
+//! Chooses the order in which packs are searched for a snapshot's blobs.
 //!
-//! The catalog copy lists each vault's packs in the order of their upload, and root IDs are ordered by time too. A root's rank
+//! The catalog backup lists each vault's packs in upload order, and root IDs are also ordered by time. A root's rank
 //! therefore estimates where its newest packs are. A wrong estimate only costs requests.
 
 use super::inventory::VaultContent;
@@ -43,14 +43,14 @@ pub(super) fn order(
             ..pack
         }));
     }
-    // These are newer than the catalog copy.
+    // These packs are newer than the catalog backup.
     own.extend(unknown.into_values().flatten());
     let centre = own.len() * rank / roots.max(1);
     let mut own: Vec<_> = own.into_iter().enumerate().collect();
-    own.sort_by_key(|(at, _)| {
+    own.sort_by_key(|(index, _)| {
         centre
-            .checked_sub(*at)
-            .unwrap_or_else(|| (at - centre) * BACKWARD_BIAS)
+            .checked_sub(*index)
+            .unwrap_or_else(|| (index - centre) * BACKWARD_BIAS)
     });
     own.into_iter().map(|(_, pack)| pack).chain(foreign).collect()
 }

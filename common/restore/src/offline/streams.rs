@@ -1,4 +1,4 @@
-//! Journals and their streams in a store, including the tail if it is a controller's store.
+//! Reads journals and their streams from a store, including the stream tail if the store is a controller's own.
 
 use super::{Recovery, Stored, search};
 use crate::{
@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-/// Most directory entries that are examined in search of tails.
+/// Maximum number of directory entries that are searched for tail files.
 const TAILS_LISTED_MAX: usize = 100_000;
 
 impl Recovery {
@@ -30,11 +30,11 @@ impl Recovery {
         ids.into_iter().collect()
     }
 
-    /// The streams of a journal, which needs no snapshot. Pages that are missing at its end are reported only by
-    /// [`Self::refused`] and [`Self::missing_roots`].
+    /// Opens the streams of a journal, without needing a snapshot. Pages that are missing at its end are reported only
+    /// by [`Self::refused`] and [`Self::missing_roots`].
     ///
     /// # Errors
-    /// If the kit does not open the vault; those of the store.
+    /// If the kit does not open the vault; store errors.
     pub async fn streams(&mut self, id: &TailId) -> Result<StreamReader> {
         let vault = self.vaults.get(&id.vault).map(|vault| Arc::clone(&vault.keys));
         let keys = vault.ok_or(RestoreError::Invalid(
@@ -69,7 +69,7 @@ impl Recovery {
         Ok(has_tails)
     }
 
-    /// A journal from the pages and the tail that were read. If a name occurs twice, the first content counts.
+    /// Builds a journal from the pages and the tail that were read. If a name occurs twice, its first content is used.
     pub(super) fn journal_with(&self, id: &TailId, reader: ChunkReader) -> Journal {
         let pages = self.pages_in(id);
         let mut files = BTreeMap::new();

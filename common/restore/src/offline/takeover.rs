@@ -1,4 +1,5 @@
-//! What a new controller needs to know of a store's backups, and cannot read without keys.
+//! Collects the facts about a store's backups that a new controller needs to take it over, but cannot read without the
+//! keys.
 
 use super::{RecoveredVault, Recovery};
 use crate::{ChunkReader, Result, StoreSource, journal_content, kinds::postgres::DATA, read::file_segments};
@@ -13,7 +14,7 @@ impl Recovery {
         self.vaults.values()
     }
 
-    /// Agents whose sources have backups in a vault.
+    /// The agents whose sources have backups in a vault.
     #[must_use]
     pub fn agents(&self, vault: VaultId) -> BTreeSet<&Name> {
         let roots = self.roots.values().chain(self.pages.values());
@@ -23,10 +24,10 @@ impl Recovery {
             .collect()
     }
 
-    /// The genuine roots of a vault.
+    /// Describes the authenticated roots of a vault.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn found_roots(&self, keys: &Arc<VaultKeys>) -> Result<Vec<v1::FoundRoot>> {
         let (mut all, mut reader) = (Vec::new(), None);
         let roots = self.roots.values().chain(self.pages.values());
@@ -49,7 +50,7 @@ impl Recovery {
                 match &tree.entry.kind {
                     EntryKind::File { size, content, .. } if clear.is_journal => {
                         let ids = match self.chunks(keys, content, *size, &mut reader).await {
-                            // The controller finds such a page incomplete, and says so.
+                            // The controller will report this page as incomplete.
                             Err(error) if error.is_local() => Vec::new(),
                             ids => ids?,
                         };
@@ -70,7 +71,7 @@ impl Recovery {
         Ok(all)
     }
 
-    /// The chunks of a file. Only one with very many needs `reader`, which is made then.
+    /// The chunk IDs of a file. Only a file with very many chunks needs `reader`, which is created on first use.
     async fn chunks(
         &self,
         keys: &Arc<VaultKeys>,

@@ -1,29 +1,31 @@
-//! Room on one file system of the target. What is needed is estimated from below: a restore that runs out of room loses nothing, and one
-//! that would have fitted is never refused.
+//! Free and required space on one file system of the target.
+//!
+//! The requirement is a lower bound. A restore that runs out of space loses nothing, and one that would fit is never
+//! refused.
 
 use holdfast_core::format_size;
 use serde::Serialize;
 use std::fmt;
 
-/// Kept free beside a copy, for the other files that are being written at that time.
+/// Space reserved next to a temporary copy, for the other files that are being written at the same time.
 const MARGIN: u64 = 4 * 1024 * 1024;
 
-/// With less to spare than this, the copies that several workers make at once may not fit.
+/// With less spare space than this, the copies that several workers make concurrently may not fit.
 const TIGHT: u64 = 256 * 1024 * 1024;
 
-/// Bytes on one file system.
+/// The space on one file system, in bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Room {
-    /// A directory on it.
+    /// A directory on the file system.
     pub at: String,
-    /// Free now. Not in what is printed of a plan that fits: it changes from one moment to the next.
+    /// The free space. It is omitted from the output of a plan that fits, because it changes constantly.
     #[serde(skip)]
     pub free: u64,
-    /// Of what is made.
+    /// The size of the files that are written.
     pub written: u64,
-    /// Of what that replaces.
+    /// The size of the files that they replace.
     pub freed: u64,
-    /// The file system stores what it is given, without compression.
+    /// Whether the file system stores data uncompressed, so that these numbers are reliable.
     #[serde(skip)]
     pub is_exact: bool,
 }
@@ -39,12 +41,13 @@ impl Room {
         self.growth() <= self.free
     }
 
-    /// Whether files should be replaced one after the other.
+    /// Whether space is so low that files should be replaced one at a time.
     pub(crate) fn is_tight(&self) -> bool {
         self.freed > 0 && !self.holds_both(TIGHT)
     }
 
-    /// Whether it also fits while an old file and its replacement are both there, the smaller of which takes so many bytes.
+    /// Whether the result also fits while an old file and its replacement both exist. `bytes` is the size of the
+    /// smaller one.
     pub(crate) fn holds_both(&self, bytes: u64) -> bool {
         self.growth().saturating_add(bytes).saturating_add(MARGIN) <= self.free
     }
@@ -67,23 +70,23 @@ mod tests {
 
     #[test]
     fn what_is_replaced_counts_as_room_but_not_for_a_copy() {
-        for (free, written, freed, is_enough, holds_both) in [
+        for (free, written, freed, is_enough, copy_fits) in [
             (500, 100, 100, true, true),
             (50, 100, 100, true, false),
             (150, 200, 100, true, false),
             (99, 200, 100, false, false),
             (0, 100, 900, true, false),
         ] {
-            let room = Room {
+            let space = Room {
                 free: free << 20,
                 written: written << 20,
                 freed: freed << 20,
                 ..Room::default()
             };
             assert_eq!(
-                (room.is_enough(), room.holds_both(100 << 20)),
-                (is_enough, holds_both),
-                "{room:?}"
+                (space.is_enough(), space.holds_both(100 << 20)),
+                (is_enough, copy_fits),
+                "{space:?}"
             );
         }
     }

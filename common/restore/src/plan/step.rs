@@ -1,23 +1,24 @@
-//! What happens to one path, given what the snapshot has and what is there. The plan and the run both ask here.
+//! Decides what happens to one path, given its entry in the snapshot and the existing entry. Both the plan and the
+//! restore use this decision.
 
 use crate::{Problem, shown};
 use holdfast_core::ErrorKind;
 use holdfast_repo::Timestamp;
 
-/// What a restore in place does with what is there.
+/// How an in-place restore treats an existing entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum IfExists {
     /// Replaces it.
     #[default]
     Replace,
-    /// Replaces it only where it is older than in the snapshot.
+    /// Replaces it only if it is older than in the snapshot.
     KeepNewer,
-    /// Keeps it: only what is missing comes back.
+    /// Keeps it, so that only missing entries are restored.
     Keep,
 }
 
 impl IfExists {
-    /// What the options of these names ask for.
+    /// The behaviour that `--keep-newer` and `--only-missing` select.
     #[must_use]
     pub fn of(keep_newer: bool, only_missing: bool) -> Self {
         match (keep_newer, only_missing) {
@@ -28,16 +29,16 @@ impl IfExists {
     }
 }
 
-/// What was asked for.
+/// The restore options that affect the decision.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Rules {
     pub(crate) if_exists: IfExists,
     pub(crate) delete: bool,
-    /// Paths were chosen by a pattern, which names nothing in particular.
+    /// Whether paths were selected by a pattern, which does not count as naming them.
     pub(crate) by_pattern: bool,
 }
 
-/// What has the name in the target.
+/// The entry that exists in the target under the same name.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct There {
     pub(crate) kind: ThereKind,
@@ -50,17 +51,18 @@ pub(crate) enum ThereKind {
     /// A directory with Holdfast's own state.
     OwnDir,
     LinkToDir,
-    /// A link that leads nowhere, perhaps to a disk that is not mounted.
+    /// A dangling symlink, which may point to a disk that is not mounted.
     DanglingLink,
     Other,
 }
 
+/// The action for one path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
     Create,
-    /// Both are directories.
+    /// Both entries are directories.
     Merge,
-    /// Unless its content turns out to be the same.
+    /// Replace the existing entry, unless its content turns out to be identical.
     Replace {
         is_newer: bool,
     },
@@ -69,41 +71,44 @@ pub(crate) enum Step {
     Refuse(Conflict),
 }
 
-/// What is in the way.
+/// Why an entry cannot be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Conflict {
-    /// A link, where the snapshot has a directory.
+    /// The target has a symlink where the snapshot has a directory.
     Link,
-    /// A directory, where the snapshot has none.
+    /// The target has a directory where the snapshot has another type of entry.
     Dir,
-    /// Something else than a directory on the way to a tree.
+    /// An ancestor of a tree exists but is not a directory.
     NoDir,
-    /// The target takes this other name of the snapshot for the same one.
+    /// The target treats this other name in the snapshot as equal.
     Twin(Vec<u8>),
-    /// Immutable or append-only, which it was not in the snapshot.
+    /// The existing entry is immutable or append-only, which it was not in the snapshot.
     Protected,
-    /// The target does not say what has the name.
+    /// The existing entry cannot be inspected.
     Unknown(rustix::io::Errno),
 }
 
-/// `is_named`: the path itself was asked for, or is a root; it does not merely lie below such a one.
+/// Decides the step for one path. `is_named` means that the path was requested explicitly or is a root, rather than
+/// merely being below such a path.
 pub(crate) fn decide(
     is_dir: bool,
     mtime: Timestamp,
-    there: Option<There>,
+    existing: Option<There>,
     is_named: bool,
     rules: Rules,
 ) -> Step {
     use ThereKind::{DanglingLink, Dir, LinkToDir, OwnDir};
-    let Some(there) = there else { return Step::Create };
-    // Other content under the same time was written later: some programs put the time back.
-    let is_newer = there.mtime >= mtime;
+    let Some(existing) = existing else {
+        return Step::Create;
+    };
+    // Different content with an equal time counts as newer, because some programs reset the time after writing.
+    let is_newer = existing.mtime >= mtime;
     let is_kept = match rules.if_exists {
         IfExists::Replace => false,
         IfExists::KeepNewer => is_newer,
         IfExists::Keep => true,
     };
-    match (is_dir, there.kind) {
+    match (is_dir, existing.kind) {
         (true, OwnDir) if !is_named || rules.by_pattern => Step::KeepOwn,
         (true, Dir | OwnDir) => Step::Merge,
         (true, LinkToDir) => Step::Refuse(Conflict::Link),
@@ -116,32 +121,32 @@ pub(crate) fn decide(
 }
 
 impl Conflict {
-    /// In words. `place` is where the path lies on this host.
-    pub(crate) fn problem(&self, path: Vec<u8>, place: &str) -> Problem {
+    /// Describes the conflict for the report. `host_path` is the entry's path on this host.
+    pub(crate) fn problem(&self, path: Vec<u8>, host_path: &str) -> Problem {
         let (reason, hint) = match self {
             Self::Link => (
-                format!("{place} is a symbolic link where the snapshot has a directory, and restores do not follow links"),
+                format!("{host_path} is a symbolic link where the snapshot has a directory, and restores do not follow links"),
                 format!(
                     "to restore to the link's target, use --strip-prefix {} --to {} --in-place; or remove the link",
                     quoted(&shown(&path)),
-                    quoted(place)
+                    quoted(host_path)
                 ),
             ),
             Self::Dir => (
-                format!("{place} is a directory, but is not one in the snapshot"),
+                format!("{host_path} is a directory, but is not one in the snapshot"),
                 "move that directory away, or use --delete to remove it".into(),
             ),
             Self::NoDir => (
-                format!("{place} is not a directory, but the snapshot has entries below it"),
+                format!("{host_path} is not a directory, but the snapshot has entries below it"),
                 "move it away, and run the same command again".into(),
             ),
             Self::Twin(first) => (
                 format!("the target file system treats this name as equal to {}, which is restored", shown(first)),
                 "restore such names to another directory with --path, or to a file system that distinguishes them".into(),
             ),
-            Self::Unknown(errno) => (format!("{place} cannot be looked up: {errno}"), "check that the target disk is healthy and supports such names".into()),
+            Self::Unknown(errno) => (format!("{host_path} cannot be looked up: {errno}"), "check that the target disk is healthy and supports such names".into()),
 Self::Protected => (
-                format!("{place} is immutable or append-only"),
+                format!("{host_path} is immutable or append-only"),
                 "`chattr -i -a FILE` allows it to be replaced".into(),
             ),
         };
@@ -154,7 +159,7 @@ Self::Protected => (
     }
 }
 
-/// As one word of a shell.
+/// Quotes a path as one shell word.
 fn quoted(path: &str) -> String {
     if path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
         path.to_owned()
@@ -198,7 +203,7 @@ mod tests {
             ),
             (dir, DanglingLink, 11, Replace, true, replace(true)),
         ] {
-            let (there, rules) = (
+            let (existing, rules) = (
                 There {
                     kind,
                     mtime: at(mtime),
@@ -210,9 +215,9 @@ mod tests {
                 },
             );
             assert_eq!(
-                decide(is_dir, at(10), Some(there), false, rules),
+                decide(is_dir, at(10), Some(existing), false, rules),
                 step,
-                "{is_dir} {there:?} {rules:?}"
+                "{is_dir} {existing:?} {rules:?}"
             );
             assert_eq!(decide(is_dir, at(10), None, false, rules), Step::Create);
         }

@@ -1,4 +1,4 @@
-//! From ids to checked content: fetch, open, and on damage look for another copy.
+//! Turns chunk IDs into verified content: fetches and decrypts blobs, and tries another copy if one is corrupt.
 
 use crate::{
     BlobSource, Fetched, RestoreError, Result,
@@ -12,7 +12,7 @@ use std::{
 };
 use tokio::runtime::Handle;
 
-/// Where blobs come from and what opens them. Cheap to clone.
+/// A blob source together with the keys that decrypt its blobs. Cheap to clone.
 #[derive(Clone)]
 pub struct ChunkReader {
     source: Arc<dyn BlobSource>,
@@ -21,7 +21,7 @@ pub struct ChunkReader {
 }
 
 impl ChunkReader {
-    /// A reader that waits for its source on the current tokio runtime; call it from within one.
+    /// Creates a reader that runs its source on the current tokio runtime. It must be called from within a runtime.
     #[must_use]
     pub fn new(source: Arc<dyn BlobSource>, keys: Arc<VaultKeys>) -> Self {
         Self {
@@ -37,10 +37,10 @@ impl ChunkReader {
         &self.keys
     }
 
-    /// One thread's opener.
+    /// Creates an opener for use on one thread.
     ///
     /// # Errors
-    /// When a decompressor cannot be made.
+    /// If the decompressor cannot be created.
     pub fn opener(&self) -> Result<BlobOpener> {
         Ok(BlobOpener {
             reader: self.clone(),
@@ -49,12 +49,12 @@ impl ChunkReader {
         })
     }
 
-    /// Waits on a thread that may wait, never on one of the runtime.
+    /// Blocks until `work` completes. Must not be called on a runtime thread.
     pub(crate) fn wait<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
     }
 
-    /// Runs blocking work on a thread that may wait and compute.
+    /// Runs blocking or CPU-bound work with a new opener on the blocking thread pool.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut BlobOpener) -> Result<T> + Send + 'static,
@@ -66,7 +66,7 @@ impl ChunkReader {
     }
 }
 
-/// Opens blobs on one plain thread, never on a thread of the runtime: its calls block.
+/// Fetches and decrypts blobs on one thread. Its methods block, so they must not be called on a runtime thread.
 pub struct BlobOpener {
     reader: ChunkReader,
     opener: Opener,
@@ -74,21 +74,21 @@ pub struct BlobOpener {
 }
 
 impl BlobOpener {
-    /// What it reads from.
+    /// The reader that created this opener.
     pub(crate) fn reader(&self) -> &ChunkReader {
         &self.reader
     }
 
-    /// Blobs by id, each asked for once. Those beyond `bounds::FETCH_BYTES` are left out; opening them
-    /// fetches them.
+    /// Fetches blobs by ID, requesting each only once. Blobs beyond `bounds::FETCH_BYTES` are omitted and are fetched
+    /// when they are opened.
     ///
     /// # Errors
-    /// Those of the source; what is not stored is no error yet.
+    /// If the source fails. A blob that is not stored is omitted without an error.
     pub fn fetch(&self, ids: impl IntoIterator<Item = ChunkId>) -> Result<HashMap<ChunkId, Fetched>> {
         self.fetch_within(ids, FETCH_BYTES)
     }
 
-    /// The same with another bound on the blobs' bytes.
+    /// Like `fetch`, but limits the total size of the blobs to `bytes`.
     pub(crate) fn fetch_within(
         &self,
         ids: impl IntoIterator<Item = ChunkId>,
@@ -97,23 +97,23 @@ impl BlobOpener {
         let mut seen = HashSet::new();
         let ids: Vec<ChunkId> = ids.into_iter().filter(|id| seen.insert(*id)).collect();
         let mut found = HashMap::with_capacity(ids.len());
-        let mut left = bytes;
-        for piece in ids.chunks(IDS_PER_QUERY) {
-            let fetching = self.reader.source.fetch_within(piece, left);
+        let mut budget = bytes;
+        for batch in ids.chunks(IDS_PER_QUERY) {
+            let fetching = self.reader.source.fetch_within(batch, budget);
             let answers = self.reader.runtime.block_on(fetching)?;
-            if answers.len() != piece.len() {
+            if answers.len() != batch.len() {
                 return Err(RestoreError::Protocol(
                     "the number of blobs differs from the number of IDs",
                 ));
             }
-            let pairs = piece.iter().zip(answers);
+            let pairs = batch.iter().zip(answers);
             let pairs = pairs.filter_map(|(id, fetched)| Some((*id, fetched?)));
-            found.extend(pairs.inspect(|(_, (blob, _))| left = left.saturating_sub(blob.len())));
+            found.extend(pairs.inspect(|(_, (blob, _))| budget = budget.saturating_sub(blob.len())));
         }
         Ok(found)
     }
 
-    /// Those of the ids that are not stored.
+    /// Returns the IDs that are not stored.
     pub(crate) fn missing(&self, ids: &[ChunkId]) -> Result<HashSet<ChunkId>> {
         Ok(self
             .reader
@@ -127,27 +127,29 @@ impl BlobOpener {
         self.reader.source.why_missing(id)
     }
 
-    /// One blob, however long.
+    /// Fetches one blob, without a size limit.
     fn fetch_one(&self, id: ChunkId) -> Result<Option<Fetched>> {
         Ok(self.fetch_within([id], usize::MAX)?.remove(&id))
     }
 
-    /// The content of a chunk whose blob was fetched, is fetched now, or of another copy of it. `raw`
-    /// receives it.
+    /// Decrypts a chunk into `raw`. The blob is fetched if `fetched` is `None`, and other copies are tried if it is
+    /// corrupt.
     ///
     /// # Errors
-    /// `Missing`, `Damaged` in every copy, or the source's.
+    /// `Missing`; `Damaged` if every copy is corrupt; or an error of the source.
     pub fn open(&mut self, id: ChunkId, fetched: Option<&Fetched>, raw: &mut Vec<u8>) -> Result<BlobHeader> {
-        let mut bad = Vec::new();
+        let mut bad_packs = Vec::new();
         let mut fetched = match fetched {
             Some(fetched) => Some(fetched.clone()),
             None => self.fetch_one(id)?,
         };
-        let mut last: Option<RepoError> = None;
+        let mut last_error: Option<RepoError> = None;
         loop {
             let Some((blob, pack)) = fetched else {
                 raw.clear();
-                return Err(last.map_or_else(|| self.why_missing(id), |reason| given_up(id, bad, reason)));
+                return Err(
+                    last_error.map_or_else(|| self.why_missing(id), |reason| given_up(id, bad_packs, reason))
+                );
             };
             let error = match self.opener.open(id, &blob, raw) {
                 Ok(header) => return Ok(header),
@@ -160,25 +162,26 @@ impl BlobOpener {
             ) {
                 return Err(error.into());
             }
-            // A flipped bit may pose as a newer version or another key: another copy may still be good.
-            let known = pack.is_none_or(|pack| bad.contains(&pack));
-            bad.extend(pack.filter(|_| !known));
-            if known || bad.len() >= COPIES_TRIED {
-                return Err(given_up(id, bad, error));
+            // A flipped bit can look like a newer format version or an unknown key, so another copy may still be
+            // intact.
+            let no_other_copy = pack.is_none_or(|pack| bad_packs.contains(&pack));
+            bad_packs.extend(pack.filter(|_| !no_other_copy));
+            if no_other_copy || bad_packs.len() >= COPIES_TRIED {
+                return Err(given_up(id, bad_packs, error));
             }
             tracing::warn!(chunk = %id, %error, pack = pack.map(tracing::field::display), "a copy of a blob is corrupt; trying another");
-            last = Some(error);
+            last_error = Some(error);
             fetched = self
                 .reader
                 .runtime
-                .block_on(self.reader.source.fetch_avoiding(id, &bad))?;
+                .block_on(self.reader.source.fetch_avoiding(id, &bad_packs))?;
         }
     }
 
-    /// The content of a data chunk, as long as its reference says.
+    /// Decrypts a data chunk and checks its length against the reference.
     ///
     /// # Errors
-    /// As [`Self::open`]; `BadTree` when the reference does not fit.
+    /// As [`Self::open`]; `BadTree` if the chunk does not match the reference.
     pub fn open_data(
         &mut self,
         chunk: &ChunkRef,
@@ -196,7 +199,7 @@ impl BlobOpener {
         }
     }
 
-    /// The content of a data chunk of which only parts are wanted.
+    /// Decrypts a data chunk of unknown length, of which a segment uses only parts.
     pub(crate) fn open_any_data(&mut self, id: ChunkId, fetched: Option<&Fetched>) -> Result<Vec<u8>> {
         let mut raw = Vec::new();
         let header = self.open(id, fetched, &mut raw)?;
@@ -212,10 +215,10 @@ impl BlobOpener {
         &self.reader.keys
     }
 
-    /// A node.
+    /// Decrypts and decodes a node.
     ///
     /// # Errors
-    /// As [`Self::open`]; those of decoding.
+    /// As [`Self::open`], or if the node cannot be decoded.
     pub fn open_node(&mut self, id: ChunkId, fetched: Option<&Fetched>) -> Result<Node> {
         let mut raw = std::mem::take(&mut self.raw);
         let outcome = self
@@ -226,7 +229,7 @@ impl BlobOpener {
     }
 }
 
-/// What to say when no copy opens: a key that is missing is not damage, and is the same for all copies.
+/// The error to report when no copy can be opened. A missing key is not corruption, and affects all copies alike.
 fn given_up(id: ChunkId, packs: Vec<PackId>, reason: RepoError) -> RestoreError {
     if reason.kind() == ErrorKind::Corrupt {
         RestoreError::Damaged { id, packs, reason }

@@ -1,4 +1,5 @@
-//! From segments to their bytes: chunks are opened, segments of parts are put together and checked.
+//! Reads the content of file segments: decrypts whole chunks, and assembles and verifies segments that consist of parts
+//! of chunks.
 
 use crate::{
     BlobOpener, ChunkReader, Fetched, Result,
@@ -21,8 +22,8 @@ pub(crate) fn chunks_of(segment: &Segment) -> Vec<ChunkId> {
     }
 }
 
-/// Opened chunks that segments are put together from. Neighbours share them, so all threads of one
-/// restore share this.
+/// A cache of the decrypted chunks from which segments are assembled. Neighbouring segments use the same chunks, so all
+/// threads of a restore share one cache.
 #[derive(Default)]
 pub(crate) struct PartsCache {
     state: Mutex<Cached>,
@@ -40,7 +41,7 @@ impl PartsCache {
         self.state.lock().chunks.get(id).cloned()
     }
 
-    /// The oldest go first: a patch is used by neighbours, and then no more.
+    /// Inserts a chunk and evicts the oldest ones. A patch is used only by neighbouring segments, and then never again.
     fn put(&self, id: ChunkId, content: &Arc<Vec<u8>>) {
         let mut state = self.state.lock();
         if state.chunks.insert(id, Arc::clone(content)).is_some() {
@@ -52,8 +53,8 @@ impl PartsCache {
             let Some(oldest) = state.order.pop_front() else {
                 break;
             };
-            if let Some(gone) = state.chunks.remove(&oldest) {
-                state.bytes -= gone.len();
+            if let Some(evicted) = state.chunks.remove(&oldest) {
+                state.bytes -= evicted.len();
             }
         }
     }
@@ -77,8 +78,8 @@ impl SegmentReader {
         &mut self.opener
     }
 
-    /// Fetches what the segments need and is not at hand. What turns out longer than their references let
-    /// expect is fetched one by one when it is read.
+    /// Fetches the uncached chunks that the segments need. If the chunks are larger than estimated, the rest are
+    /// fetched individually when they are read.
     pub(crate) fn fetch<'s>(
         &self,
         segments: impl IntoIterator<Item = &'s Segment>,
@@ -101,7 +102,7 @@ impl SegmentReader {
         self.opener.fetch_within(ids, expected.min(CONTENT_IN_FLIGHT))
     }
 
-    /// The content of a segment that is no hole.
+    /// Reads a segment's content into `raw`. For a hole, `raw` is left empty.
     pub(crate) fn read(
         &mut self,
         segment: &Segment,
@@ -130,7 +131,7 @@ impl SegmentReader {
     fn parts(&mut self, parts: &Parts, fetched: &HashMap<ChunkId, Fetched>, raw: &mut Vec<u8>) -> Result<()> {
         raw.clear();
         raw.resize(parts.len() as usize, 0);
-        // One after the other: all of them together may be many times as long as the segment.
+        // Process one chunk at a time: together they may be many times larger than the segment.
         for id in parts.chunks() {
             let content = match self.cache.get(&id) {
                 Some(content) => content,
@@ -154,14 +155,14 @@ impl SegmentReader {
     }
 }
 
-/// Copies what a segment takes of one chunk to its places; false when the chunk is too short for it.
+/// Copies the extents that come from `chunk` to their positions in `segment`. Returns false if the chunk is too short.
 fn place_parts(parts: &Parts, chunk: ChunkId, content: &[u8], segment: &mut [u8]) -> bool {
     let mut at = 0;
     for extent in &parts.extents {
         let (from, len) = (extent.offset as usize, extent.len as usize);
         if extent.chunk == chunk {
             match (content.get(from..from + len), segment.get_mut(at..at + len)) {
-                (Some(part), Some(place)) => place.copy_from_slice(part),
+                (Some(part), Some(destination)) => destination.copy_from_slice(part),
                 _ => return false,
             }
         }

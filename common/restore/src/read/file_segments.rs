@@ -1,23 +1,23 @@
-//! A file's segments in order, through its tree of nodes where it has one.
+//! Visits the segments of a file in order, descending through its tree of nodes if it has one.
 
 use crate::{BlobOpener, RestoreError, Result};
 use holdfast_core::{ChunkId, limits::NODE_DEPTH_MAX};
 use holdfast_repo::{Content, FileNode, Node, Segment};
 
-/// Nodes that are asked for at once: each lists up to a gibibyte of content, and is held meanwhile.
+/// Number of nodes fetched at once. Each lists up to 1 GiB of content and stays in memory while that is visited.
 const NODES_AHEAD: usize = 8;
 
-/// What a visitor of a file's segments does.
+/// Receives the segments of a file.
 pub(crate) trait SegmentVisitor {
-    /// The next segment and where its content begins in the file.
+    /// Called for each segment, with its offset in the file.
     fn segment(&mut self, offset: u64, segment: Segment) -> Result<()>;
 
-    /// Whether to look into a node; only who does not need offsets may say no.
+    /// Whether to descend into a node. A visitor that returns false cannot rely on later offsets.
     fn descend(&mut self, _node: &ChunkId) -> bool {
         true
     }
 
-    /// A node that cannot be read. By default that is the file's end.
+    /// Called for an unreadable node. By default, the error aborts the walk.
     fn damaged(&mut self, _node: ChunkId, error: RestoreError) -> Result<()> {
         Err(error)
     }
@@ -29,8 +29,8 @@ impl<F: FnMut(u64, Segment) -> Result<()>> SegmentVisitor for F {
     }
 }
 
-/// Visits all segments in order. `size` is what the file's entry says; content beyond it is an error,
-/// and so is less, unless nodes were passed over.
+/// Visits all segments in order. `size` is the size recorded in the file's entry. More content than that is an error,
+/// and so is less, unless nodes were skipped.
 pub(crate) fn visit(
     opener: &mut BlobOpener,
     content: &Content,

@@ -1,5 +1,7 @@
-//! Names looked for in many snapshots at once. Snapshots share nearly all of their directory nodes: each is read once, and only what fits
-//! is kept of it, so that the time grows with what changed between them and not with their number.
+//! Searches many snapshots for names at once.
+//!
+//! Snapshots share nearly all of their directory nodes. Each node is read once and only its matches are kept, so the
+//! search time grows with the changes between snapshots rather than with their number.
 
 mod query;
 
@@ -16,55 +18,55 @@ use holdfast_core::{
 use holdfast_repo::{DirNode, Entry, EntryKind, Node};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// Entries whose name fits, and versions in the answer, at most.
+/// Maximum number of entries with a matching name, and of versions in the result.
 const MATCHES_MAX: usize = 500_000;
-/// Pairs of a snapshot and something in it that are looked at, at most.
+/// Maximum number of nodes and matches visited, summed over all snapshots.
 const VISITS_MAX: usize = 20_000_000;
 const TOO_MANY: RestoreError =
     RestoreError::Invalid("too many names match: use a longer name or the full path");
 
-/// One state of a path.
+/// One version of a path.
 #[derive(Debug, Clone)]
 pub struct Version {
     /// Absolute path; bytes, not UTF-8.
     pub path: Vec<u8>,
-    /// Its entry in the first of its snapshots.
+    /// The entry in the first snapshot that contains this version.
     pub entry: Entry,
-    /// The snapshots that have it, by their places among those that were given, in that order.
+    /// The snapshots that contain this version, as ascending indexes into the searched snapshots.
     pub snapshots: Vec<usize>,
 }
 
-/// What was found.
+/// The result of a search.
 #[derive(Debug, Default)]
 pub struct Versions {
-    /// In the order of paths, and then of snapshots.
+    /// The matches, ordered by path and then by snapshot.
     pub found: Vec<Version>,
     /// Directories that could not be read.
     pub problems: Problems,
 }
 
-/// What matters of one node.
+/// The parts of a directory node that are relevant to the search.
 #[derive(Default)]
 struct Summary {
     hits: Vec<Entry>,
-    /// Nodes below it: of a directory of that name, or without a name further ones of the same directory.
+    /// Child nodes, each with the name of its subdirectory. An empty name marks another node of the same directory.
     below: Vec<(Vec<u8>, ChunkId)>,
     damage: Option<RestoreError>,
 }
 
-/// Nodes that were read together, and those below them that are yet to be.
+/// Nodes that were fetched together, and their children that remain to be read.
 struct Level {
     read: Vec<(ChunkId, Summary)>,
     pending: Vec<ChunkId>,
 }
 
-/// By node; none where nothing in or below it fits.
+/// Summaries by node ID. The value is `None` if nothing in or below the node matches.
 type Summaries = HashMap<ChunkId, Option<Box<Summary>>>;
 
-/// Looks through snapshots of one vault.
+/// Searches snapshots of one vault.
 ///
 /// # Errors
-/// `Invalid` when too much fits; those of the source.
+/// `Invalid` if there are too many matches, or an error of the blob source.
 pub async fn find(snapshots: Vec<Snapshot>, query: Query) -> Result<Versions> {
     let Some(reader) = snapshots.first().map(|first| first.reader().clone()) else {
         return Ok(Versions::default());
@@ -92,7 +94,7 @@ fn node_of(entry: &Entry) -> Option<ChunkId> {
 }
 
 fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Result<Summaries> {
-    let (mut known, mut hits) = (Summaries::new(), 0);
+    let (mut summaries, mut hits) = (Summaries::new(), 0);
     let mut stack = vec![Level {
         read: Vec::new(),
         pending: tops,
@@ -102,7 +104,7 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
         while batch.len() < NODES_PER_FETCH
             && let Some(id) = level.pending.pop()
         {
-            if !known.contains_key(&id) {
+            if !summaries.contains_key(&id) {
                 batch.insert(id);
             }
         }
@@ -110,11 +112,11 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
             for (id, mut summary) in level.read {
                 summary
                     .below
-                    .retain(|(_, id)| matches!(known.get(id), Some(Some(_))));
+                    .retain(|(_, id)| matches!(summaries.get(id), Some(Some(_))));
                 summary.below.shrink_to_fit();
-                let matters =
+                let is_relevant =
                     !summary.hits.is_empty() || !summary.below.is_empty() || summary.damage.is_some();
-                known.insert(id, matters.then(|| Box::new(summary)));
+                summaries.insert(id, is_relevant.then(|| Box::new(summary)));
             }
             continue;
         }
@@ -137,7 +139,7 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
         }
         stack.extend([level, next]);
     }
-    Ok(known)
+    Ok(summaries)
 }
 
 fn summary_of(node: Result<Node>, query: &Query) -> Result<Summary> {
@@ -171,7 +173,7 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
     let mut found: BTreeMap<Vec<u8>, Vec<Version>> = BTreeMap::new();
     let (problems, mut damaged) = (ProblemList::default(), HashSet::new());
     let (mut visits, mut count) = (0, 0);
-    for (at, snapshot) in snapshots.iter().enumerate() {
+    for (index, snapshot) in snapshots.iter().enumerate() {
         let mut add = |path: Vec<u8>, entry: &Entry| {
             if !found.contains_key(&path) && !query.fits_path(&path) {
                 return Ok(());
@@ -182,14 +184,14 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
                 .rfind(|version| is_same(&version.entry, entry))
             {
                 // Trees of one snapshot may contain each other.
-                Some(version) if version.snapshots.last() == Some(&at) => {}
-                Some(version) => version.snapshots.push(at),
+                Some(version) if version.snapshots.last() == Some(&index) => {}
+                Some(version) => version.snapshots.push(index),
                 None => {
                     count += 1;
                     versions.push(Version {
                         path,
                         entry: entry.clone(),
-                        snapshots: vec![at],
+                        snapshots: vec![index],
                     });
                 }
             }
@@ -220,14 +222,14 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
             for entry in &summary.hits {
                 add(dir.path_of(&entry.name), entry)?;
             }
-            let below = |name: &[u8]| {
+            let child_path = |name: &[u8]| {
                 if name.is_empty() {
                     dir.clone()
                 } else {
                     dir.below(name)
                 }
             };
-            stack.extend(summary.below.iter().map(|(name, node)| (below(name), *node)));
+            stack.extend(summary.below.iter().map(|(name, node)| (child_path(name), *node)));
         }
     }
     Ok(Versions {
@@ -236,7 +238,7 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
     })
 }
 
-/// A directory is one version, whatever is in it.
+/// Whether two entries count as the same version. Directories always do, regardless of their content.
 fn is_same(a: &Entry, b: &Entry) -> bool {
     (node_of(a).is_some() && node_of(b).is_some()) || (a.mtime == b.mtime && a.kind == b.kind)
 }

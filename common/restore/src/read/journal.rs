@@ -1,4 +1,5 @@
-//! A source's journal, as restores read it: files by name, each in a page whose root object lists it.
+//! Read access to a source's journal. Files are looked up by name; each is listed in the root object of one journal
+//! page.
 
 mod wal;
 
@@ -10,10 +11,10 @@ use holdfast_core::{ChunkId, SnapshotId, SourceRef, UnixMillis, is_range_entry};
 use holdfast_repo::{Root, VaultKeys};
 use std::{collections::BTreeMap, io::Write, sync::Arc};
 
-/// Pages opened at a time: files come in the order of their names, and so mostly page by page.
+/// Maximum number of cached pages. Files are read in name order, and therefore mostly page by page.
 const PAGES_HELD: usize = 64;
 
-/// The hash by which the contents of a journal's files are compared, from a file's length and its chunks.
+/// The hash used to compare the content of journal files. It is computed from a file's length and chunk IDs.
 #[must_use]
 pub fn journal_content(keys: &VaultKeys, len: u64, ids: &[ChunkId]) -> [u8; 32] {
     let mut all = len.to_le_bytes().to_vec();
@@ -21,34 +22,34 @@ pub fn journal_content(keys: &VaultKeys, len: u64, ids: &[ChunkId]) -> [u8; 32] 
     *keys.data_id(&all).as_bytes()
 }
 
-/// Gives the roots of pages, opened with the vault's keys.
+/// Provides the root objects of journal pages, decrypted with the vault's keys.
 #[async_trait]
 pub trait JournalRoots: Send + Sync {
-    /// The root of a page.
+    /// Returns the root of a page.
     ///
     /// # Errors
-    /// When it is not there, or not genuine.
+    /// If the root is missing or not authentic.
     async fn root(&self, page: SnapshotId) -> Result<Root>;
 }
 
 /// A file of a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalFile {
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
     /// The page that lists it.
     pub page: SnapshotId,
-    /// When it was kept.
+    /// When the file was archived.
     pub kept_at: UnixMillis,
 }
 
-/// A journal that can be read. Cheap to clone.
+/// A readable journal. Cheap to clone.
 #[derive(Clone)]
 pub struct Journal {
     source: SourceRef,
     files: Arc<BTreeMap<String, JournalFile>>,
     range_entries: Arc<BTreeMap<String, JournalFile>>,
-    /// The files that stand for streamed WAL.
+    /// Virtual segment files that are backed by streamed WAL.
     streamed: Arc<wal::StreamedFiles>,
     tail: Arc<StreamTail>,
     expired: Option<ExpiredRanges>,
@@ -64,7 +65,7 @@ impl std::fmt::Debug for Journal {
 }
 
 impl Journal {
-    /// The journal of a source with these files.
+    /// Creates the journal of a source from its file listing.
     #[must_use]
     pub fn new(
         source: SourceRef,
@@ -86,14 +87,16 @@ impl Journal {
         }
     }
 
-    /// Adds the tail, which must have been read before the files were listed, and what the policy has deleted.
+    /// Adds the stream tail and the ranges that retention has deleted. The tail must have been read before the files
+    /// were listed.
     #[must_use]
     pub fn with_tail(mut self, tail: Arc<StreamTail>, expired: Option<ExpiredRanges>) -> Self {
         (self.tail, self.expired) = (tail, expired);
         self
     }
 
-    /// A reader for its streams. Creating one sorts the range entries and frames, so keep it for several reads.
+    /// A reader for the journal's streams. Creating one sorts the range entries and frames, so keep it for several
+    /// reads.
     #[must_use]
     pub fn streams(&self) -> StreamReader {
         StreamReader::new(self.clone())
@@ -115,18 +118,18 @@ impl Journal {
         self.expired
     }
 
-    /// How its chunks are read.
+    /// The reader for the journal's chunks.
     pub(crate) fn reader(&self) -> &ChunkReader {
         &self.reader
     }
 
-    /// Its files by name, without the range entries.
+    /// The journal's files by name, without the range entries.
     #[must_use]
     pub fn files(&self) -> &BTreeMap<String, JournalFile> {
         &self.files
     }
 
-    /// The content of a file of at most `max` bytes; on a thread that may wait.
+    /// Reads a file of at most `max` bytes. Blocks the thread.
     pub(crate) fn read(&self, opener: &mut BlobOpener, name: &str, max: usize) -> Result<Vec<u8>> {
         let page = self.page(name)?;
         let path = format!("/{name}");
@@ -134,7 +137,7 @@ impl Journal {
             .ok_or_else(|| RestoreError::NoSuchPath(path.into_bytes()))
     }
 
-    /// Writes the content of a file; on a thread that may wait.
+    /// Writes the content of a file to `out`. Blocks the thread.
     pub(crate) fn write(&self, opener: &mut BlobOpener, name: &str, out: &mut dyn Write) -> Result<u64> {
         if let Some(file) = self.streamed_file(name) {
             return self.write_streamed(opener, file, out);
@@ -143,7 +146,7 @@ impl Journal {
         page.write_file(opener, format!("/{name}").as_bytes(), out)
     }
 
-    /// When its server last wrote to a file, at the latest; on a thread that may wait.
+    /// An upper bound on the time at which the server last wrote to a file. Blocks the thread.
     pub(crate) fn written_at(&self, name: &str) -> Result<Option<UnixMillis>> {
         if let Some(file) = self.streamed_file(name) {
             return Ok(Some(file.streamed.complete_at));
@@ -155,8 +158,8 @@ impl Journal {
             .trees
             .iter()
             .find(|tree| tree.path == path.as_bytes());
-        let both = tree.zip(self.files.get(name));
-        Ok(both.map(|(tree, file)| tree.entry.mtime.unix_millis().min(file.kept_at)))
+        let tree_and_file = tree.zip(self.files.get(name));
+        Ok(tree_and_file.map(|(tree, file)| tree.entry.mtime.unix_millis().min(file.kept_at)))
     }
 
     /// By how many milliseconds a file's modification time is later than its arrival. Blocks the thread.
@@ -168,8 +171,8 @@ impl Journal {
             .trees
             .iter()
             .find(|tree| tree.path == path.as_bytes());
-        let both = tree.zip(self.files.get(name));
-        Ok(both.map_or(0, |(tree, file)| {
+        let tree_and_file = tree.zip(self.files.get(name));
+        Ok(tree_and_file.map_or(0, |(tree, file)| {
             tree.entry.mtime.unix_millis().saturating_sub(file.kept_at)
         }))
     }
@@ -192,7 +195,7 @@ impl Journal {
             return Ok(page.clone());
         }
         let root = self.reader.wait(self.roots.root(file.page))?;
-        // The page itself says of what it is: nobody can hand out another source's file under this name.
+        // The page authenticates its own identity, so a file of another source cannot be substituted under this name.
         let clear = &root.clear;
         if !clear.is_journal || clear.snapshot != file.page || clear.source != self.source {
             return Err(RestoreError::Protocol(

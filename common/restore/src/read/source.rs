@@ -1,4 +1,4 @@
-//! Where blobs come from.
+//! The `BlobSource` trait, through which a restore fetches blobs from controllers or directly from a store.
 
 mod grpc;
 mod store;
@@ -12,23 +12,23 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use holdfast_core::{ChunkId, PackId};
 
-/// A blob as it was read, not checked yet, and the pack it was read from.
+/// An unverified blob, and the pack from which it was read.
 pub type Fetched = (Bytes, Option<PackId>);
 
-/// Gives blobs of one vault by id. Nothing that it gives is believed before it was opened.
+/// Fetches the blobs of one vault by ID. A blob is untrusted until it has been decrypted and verified.
 #[async_trait]
 pub trait BlobSource: Send + Sync {
-    /// One answer for each id, in their order; `None` for what is not stored.
+    /// Returns one result per ID, in order; `None` for a blob that is not stored.
     async fn fetch(&self, ids: &[ChunkId]) -> Result<Vec<Option<Fetched>>>;
 
-    /// The same, but what goes beyond so many bytes of blobs together is left out as if it were not stored.
-    /// References do not tell how long the blobs behind them are, so this is what bounds the memory.
+    /// Like `fetch`, but blobs that would take the total beyond `bytes` are returned as `None`. References do not
+    /// record the stored size of a blob, so this limit is what bounds memory use.
     async fn fetch_within(&self, ids: &[ChunkId], bytes: usize) -> Result<Vec<Option<Fetched>>>;
 
-    /// Those of the ids that are not stored, found without reading content: what is stored may still turn out to be damaged.
+    /// Returns the IDs that are not stored. No content is read, so a stored blob may still be damaged.
     async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>>;
 
-    /// Another copy of a blob whose copies in these packs are bad; `None` when there is none.
+    /// Fetches a blob from a pack other than the `bad` ones. Returns `None` if there is no other copy.
     async fn fetch_avoiding(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>>;
 
     /// The error for a blob that this source did not return.

@@ -129,7 +129,7 @@ impl StreamReader {
         entries.map(|part| part.range)
     }
 
-    /// What the policy has deleted. Only controllers know this.
+    /// The ranges that the policy has deleted. Only controllers know them.
     #[must_use]
     pub fn expired(&self) -> Option<ExpiredRanges> {
         self.journal.expired()

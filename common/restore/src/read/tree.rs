@@ -1,4 +1,4 @@
-//! A snapshot's trees: look up, list, read and iterate, reading only the nodes on the way.
+//! Looks up, lists, reads and walks the entries of a snapshot, fetching only the nodes that are needed.
 
 mod compare;
 mod ordered;
@@ -25,24 +25,24 @@ use std::{
     sync::Arc,
 };
 
-/// An entry and where it is.
+/// An entry and its path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TreeEntry {
     /// Absolute path in the snapshot; bytes, not UTF-8.
     pub path: Vec<u8>,
-    /// The entry; its name is empty for a tree's own directory or file.
+    /// The entry. Its name is empty for the top directory or file of a tree.
     pub entry: Entry,
 }
 
-/// Opens a root object: nothing in it is believed before its signature and its MAC hold.
+/// Opens a root object, after verifying its signature and MAC.
 ///
 /// # Errors
-/// `Denied` when it is forged, `Corrupt` when it is damaged.
+/// `Denied` if it is forged; `Corrupt` if it is damaged.
 pub fn open_root(bytes: &[u8], keys: &VaultKeys) -> Result<Root> {
     Ok(Root::open(bytes, keys)?)
 }
 
-/// A snapshot that can be read.
+/// A readable snapshot.
 #[derive(Clone)]
 pub struct Snapshot {
     root: Arc<Root>,
@@ -50,7 +50,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The snapshot of an opened root. Call it from within a tokio runtime.
+    /// Creates a snapshot from an opened root. Must be called within a tokio runtime.
     #[must_use]
     pub fn new(root: Root, source: Arc<dyn BlobSource>, keys: Arc<VaultKeys>) -> Self {
         Self {
@@ -59,7 +59,7 @@ impl Snapshot {
         }
     }
 
-    /// The snapshot of a root object. Call it from within a tokio runtime.
+    /// Opens a snapshot from an encoded root object. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// As [`open_root`].
@@ -67,7 +67,7 @@ impl Snapshot {
         Ok(Self::new(open_root(root, &keys)?, source, keys))
     }
 
-    /// A root whose chunks that reader reads.
+    /// Creates a snapshot that uses an existing chunk reader.
     pub(crate) fn of_reader(root: Root, reader: ChunkReader) -> Self {
         Self {
             root: Arc::new(root),
@@ -75,7 +75,7 @@ impl Snapshot {
         }
     }
 
-    /// The same source under another root.
+    /// Replaces the root and keeps the blob source.
     #[cfg(test)]
     pub(crate) fn with_root(self, root: Root) -> Self {
         Self {
@@ -84,22 +84,22 @@ impl Snapshot {
         }
     }
 
-    /// The root.
+    /// The snapshot's root.
     #[must_use]
     pub fn root(&self) -> &Root {
         &self.root
     }
 
-    /// What reads its chunks.
+    /// The reader for the snapshot's chunks.
     #[must_use]
     pub fn reader(&self) -> &ChunkReader {
         &self.reader
     }
 
-    /// The entry at a path: absolute, or relative to a tree.
+    /// Looks up the entry at a path, which is absolute or relative to a tree.
     ///
     /// # Errors
-    /// `NotFound`; those of reading nodes.
+    /// `NotFound`; errors from reading nodes.
     pub async fn lookup(&self, path: &[u8]) -> Result<TreeEntry> {
         let (this, path) = (self.clone(), path.to_vec());
         self.reader
@@ -107,8 +107,8 @@ impl Snapshot {
             .await
     }
 
-    /// The entries of a directory in the order of their names; a file lists itself. Above the trees,
-    /// the trees below that path.
+    /// Lists a directory's entries in name order. For a file, returns the file itself. For a path above the trees,
+    /// returns the trees below it.
     ///
     /// # Errors
     /// As [`Self::lookup`].
@@ -139,10 +139,10 @@ impl Snapshot {
         Ok(entries)
     }
 
-    /// The content of a file of at most `max` bytes; none where there is no file.
+    /// Reads a file of at most `max` bytes. Returns `None` if the path is not a regular file.
     ///
     /// # Errors
-    /// `Corrupt` for a longer one; those of reading.
+    /// `Corrupt` if the file is longer; read errors.
     pub(crate) fn read_small(
         &self,
         opener: &mut BlobOpener,
@@ -164,11 +164,11 @@ impl Snapshot {
         Ok(Some(bytes))
     }
 
-    /// Writes a file's content, in order; nothing of a chunk is written before it was checked.
-    /// Returns its length in bytes.
+    /// Writes a file's content to `out` in order, and returns its length. Each chunk is verified before any of it is
+    /// written.
     ///
     /// # Errors
-    /// `Invalid` when it is not a file; `Corrupt` naming path and chunk; those of `out`.
+    /// `Invalid` if the path is not a regular file; `Corrupt` with the path and chunk; errors from `out`.
     pub async fn read_file(&self, path: &[u8], mut out: impl Write + Send + 'static) -> Result<u64> {
         let (this, path) = (self.clone(), path.to_vec());
         self.reader
@@ -187,7 +187,7 @@ impl Snapshot {
             .await
     }
 
-    /// The same on a thread that may wait.
+    /// The blocking form of `read_file`.
     pub(crate) fn write_file(
         &self,
         opener: &mut BlobOpener,
@@ -206,8 +206,8 @@ impl Snapshot {
         Ok(*size)
     }
 
-    /// All entries at and below a path (empty: all trees), directories before what is in them,
-    /// everything in the order of names. `visit` runs on a blocking thread.
+    /// Visits all entries at and below a path in name order, each directory before its contents. An empty path selects
+    /// all trees. `visit` runs on a blocking thread.
     ///
     /// # Errors
     /// As [`Self::lookup`].
@@ -219,9 +219,9 @@ impl Snapshot {
         let (this, path) = (self.clone(), path.to_vec());
         self.reader
             .blocking(move |opener| {
-                let above = this.trees_below(&path);
+                let trees = this.trees_below(&path);
                 let starts = match this.lookup_blocking(opener, &path) {
-                    Err(RestoreError::NoSuchPath(_)) if !above.is_empty() => above,
+                    Err(RestoreError::NoSuchPath(_)) if !trees.is_empty() => trees,
                     outcome => vec![outcome?],
                 };
                 for start in starts {
@@ -243,7 +243,7 @@ fn writing(path: &[u8], source: std::io::Error) -> RestoreError {
     }
 }
 
-/// Bytes that a segment takes in memory.
+/// The number of bytes that a segment occupies in memory.
 pub(crate) fn in_memory(segment: &Segment) -> usize {
     match segment {
         Segment::Hole(_) => 0,
@@ -251,7 +251,7 @@ pub(crate) fn in_memory(segment: &Segment) -> usize {
     }
 }
 
-/// Reads ahead by regions, so that a long file does not wait for each of its chunks.
+/// Writes a file's content. Segments are fetched a region at a time, so that a long file does not wait for each chunk.
 fn write_content(
     opener: &mut BlobOpener,
     content: &Content,
@@ -259,7 +259,7 @@ fn write_content(
     path: &[u8],
     out: &mut dyn Write,
 ) -> Result<()> {
-    // The visitor must not borrow the opener that walks the file's nodes.
+    // Use a separate reader, because the visitor cannot borrow the opener that walks the file's nodes.
     let mut reader = SegmentReader::new(opener.reader(), Arc::default())?;
     let mut region: Vec<Segment> = Vec::new();
     let mut bytes = 0;
@@ -291,7 +291,7 @@ fn write_content(
     .map_err(|error| error.at(path))
 }
 
-/// The entry of that name in the directory whose top node is `node`.
+/// Looks up `name` in the directory whose top node is `node`.
 pub(crate) fn child(
     opener: &mut BlobOpener,
     mut node: holdfast_core::ChunkId,
@@ -301,11 +301,11 @@ pub(crate) fn child(
         let fetched = opener.fetch([node])?;
         match opener.open_node(node, fetched.get(&node))? {
             Node::Dir(DirNode::Leaf(mut entries)) => {
-                let at = entries.binary_search_by(|entry| entry.name[..].cmp(name));
-                return Ok(at.ok().map(|at| entries.swap_remove(at)));
+                let index = entries.binary_search_by(|entry| entry.name[..].cmp(name));
+                return Ok(index.ok().map(|index| entries.swap_remove(index)));
             }
             Node::Dir(DirNode::Index(children)) => match crate::read::walk::child_of(&children, name) {
-                Some(at) => node = children[at].id,
+                Some(index) => node = children[index].id,
                 None => return Ok(None),
             },
             Node::File(_) => {

@@ -1,4 +1,4 @@
-//! Reading everything that snapshots reach, without writing anything.
+//! Verifies snapshots by reading all blobs that they reference. Nothing is written.
 
 use crate::{
     BlobOpener, ChunkReader, Progress, RestoreError, Result, Snapshot,
@@ -21,23 +21,24 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
-/// Twelve bytes of each id seen: enough to tell honest ids apart.
+/// The IDs that were already visited. Only twelve bytes of each are kept, which is enough unless IDs were crafted to
+/// collide.
 type Seen = IdSet<10>;
 
-/// What a verification saw.
+/// The result of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VerifyReport {
     /// Nodes that were opened and checked.
     pub nodes: u64,
-    /// Data chunks likewise.
+    /// Data chunks that were opened and checked.
     pub chunks: u64,
-    /// Their raw bytes.
+    /// Total uncompressed size of those chunks.
     pub bytes: u64,
-    /// What is damaged or missing, each with the first path that needs it.
+    /// Damaged or missing blobs, each with the first path that needs it.
     pub findings: Problems,
 }
 
-/// Verifies snapshots of one vault; what several of them share is read once.
+/// Verifies snapshots of one vault. Blobs that several snapshots share are read once.
 pub struct Verifier {
     read_data: bool,
     progress: Arc<Progress>,
@@ -46,7 +47,7 @@ pub struct Verifier {
 }
 
 impl Verifier {
-    /// Reads nodes, and data only if asked. Set `cancel` to stop.
+    /// Creates a verifier that reads nodes, and also file data if `read_data` is set. Set `cancel` to stop it.
     #[must_use]
     pub fn new(read_data: bool, progress: Arc<Progress>, cancel: Arc<AtomicBool>) -> Self {
         Self {
@@ -57,10 +58,11 @@ impl Verifier {
         }
     }
 
-    /// Verifies one snapshot, but for what an earlier one of the same vault shared with it.
+    /// Verifies one snapshot, skipping the blobs that it shares with snapshots verified earlier.
     ///
     /// # Errors
-    /// `Interrupted`; those of a source that is away. Damage is a finding, no error.
+    /// `Interrupted` if cancelled, or the error of an unavailable blob source. Damage is reported as a finding and not
+    /// as an error.
     pub async fn verify(&self, snapshot: &Snapshot) -> Result<VerifyReport> {
         let trees = snapshot.root().sealed.trees.clone();
         let (read_data, progress) = (self.read_data, Arc::clone(&self.progress));
@@ -113,7 +115,7 @@ fn verify(
     cancel: &AtomicBool,
     seen: &Mutex<Seen>,
 ) -> Result<VerifyReport> {
-    let tally = Tally::default();
+    let counters = Tally::default();
     for tree in trees {
         match tree.entry.kind {
             EntryKind::Dir { files, bytes, .. } => progress.add_totals(files, bytes),
@@ -123,11 +125,11 @@ fn verify(
     let threads = worker_count();
     let cache = Arc::new(PartsCache::default());
     let work = |state: &mut (SegmentReader, Vec<u8>), batch: Batch, pool: &Pool<'_, Batch>| {
-        let _held = pool.hold(
+        let _reservation = pool.hold(
             batch.iter().map(|(segment, _)| segment.len() as usize).sum(),
             CONTENT_IN_FLIGHT,
         );
-        check(state, batch, &tally, progress)
+        check(state, batch, &counters, progress)
     };
     Pool::run(
         threads,
@@ -139,7 +141,7 @@ fn verify(
         |pool| {
             let mut scan = Scan {
                 pool,
-                tally: &tally,
+                tally: &counters,
                 seen,
                 read_data,
                 batch: Vec::new(),
@@ -158,27 +160,28 @@ fn verify(
         },
     )?;
     Ok(VerifyReport {
-        nodes: tally.nodes.load(Relaxed),
-        chunks: tally.chunks.load(Relaxed),
-        bytes: tally.bytes.load(Relaxed),
-        findings: tally.findings.take(),
+        nodes: counters.nodes.load(Relaxed),
+        chunks: counters.chunks.load(Relaxed),
+        bytes: counters.bytes.load(Relaxed),
+        findings: counters.findings.take(),
     })
 }
 
+/// Reads a batch of segments and records those that are damaged.
 fn check(
     (reader, raw): &mut (SegmentReader, Vec<u8>),
     batch: Batch,
-    tally: &Tally,
+    counters: &Tally,
     progress: &Progress,
 ) -> Result<()> {
     let fetched = reader.fetch(batch.iter().map(|(segment, _)| segment))?;
     for (segment, path) in batch {
         match reader.read(&segment, &fetched, raw) {
             Ok(()) => {
-                tally.chunks.fetch_add(1, Relaxed);
-                tally.bytes.fetch_add(segment.len(), Relaxed);
+                counters.chunks.fetch_add(1, Relaxed);
+                counters.bytes.fetch_add(segment.len(), Relaxed);
             }
-            Err(error) if error.is_local() => tally.findings.add(path.path(), &error),
+            Err(error) if error.is_local() => counters.findings.add(path.path(), &error),
             Err(error) => return Err(error),
         }
         progress.add_bytes(segment.len());
@@ -186,7 +189,7 @@ fn check(
     Ok(())
 }
 
-/// Walks nodes and hands out their chunks.
+/// Walks the nodes and queues their chunks for the worker pool.
 struct Scan<'s> {
     pool: &'s Pool<'s, Batch>,
     tally: &'s Tally,
@@ -238,7 +241,8 @@ impl SegmentVisitor for FileScan<'_, '_> {
         }
         let is_new = match &segment {
             Segment::Whole(chunk) => scan.is_new(&chunk.id),
-            // What it is put together from vouches for nothing by itself, nor does an equal whole chunk.
+            // Verified parts do not prove that the assembled segment is correct, and neither does an identical whole
+            // chunk. Inverting the hash gives the segment its own key in `seen`.
             Segment::Parts(parts) => scan.is_new(&ChunkId(parts.hash.0.map(|byte| !byte))),
             Segment::Hole(_) => false,
         };
@@ -270,8 +274,8 @@ impl SegmentVisitor for FileScan<'_, '_> {
 impl Visitor for Scan<'_> {
     type Dir = PathLink;
 
-    fn enter(&mut self, above: &PathLink, entry: &Entry, _: bool) -> Result<Option<PathLink>> {
-        Ok(Some(above.below(&entry.name)))
+    fn enter(&mut self, parent: &PathLink, entry: &Entry, _: bool) -> Result<Option<PathLink>> {
+        Ok(Some(parent.below(&entry.name)))
     }
 
     fn entry(&mut self, opener: &mut BlobOpener, dir: &PathLink, entry: Entry) -> Result<()> {

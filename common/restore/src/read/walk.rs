@@ -1,5 +1,5 @@
-//! The fast walk over directories: many nodes are asked for at once, in an order that is nearly that of
-//! the tree. What must come in order is walked by `tree`.
+//! A fast directory walk that fetches many nodes per request and visits them only roughly in tree order. Use `tree` if
+//! the exact order matters.
 
 use crate::{BlobOpener, RestoreError, Result, bounds::NODES_PER_FETCH, read::wanted::Wanted};
 use holdfast_core::{
@@ -8,63 +8,65 @@ use holdfast_core::{
 };
 use holdfast_repo::{DirNode, Entry, EntryKind, IndexChild, Node};
 
-/// Which child of an index node can hold a name.
+/// Returns the index of the child of an index node that can contain `name`.
 pub(crate) fn child_of(children: &[IndexChild], name: &[u8]) -> Option<usize> {
     children
         .partition_point(|child| child.first_name[..] <= *name)
         .checked_sub(1)
 }
 
-/// What is done with the entries that a walk meets.
+/// Callbacks for the entries that a walk encounters.
 pub(crate) trait Visitor {
-    /// A directory as the visitor knows it.
+    /// The visitor's state for a directory.
     type Dir: Clone;
 
-    /// Whether a directory is looked into at all; asked before anything of it is read.
+    /// Whether to walk a subdirectory. Called before any of its nodes are read.
     fn wants(&mut self, _above: &Self::Dir, _entry: &Entry) -> Result<bool> {
         Ok(true)
     }
 
-    /// A directory below another one, of which everything is wanted, or only a part; `None` passes it over.
+    /// Enters the subdirectory `entry` of `above`, or returns `None` to skip it. `is_whole` tells whether the directory
+    /// is selected as a whole or only in part.
     fn enter(&mut self, above: &Self::Dir, entry: &Entry, is_whole: bool) -> Result<Option<Self::Dir>>;
 
-    /// Anything else in a directory. Gets the walk's opener, for the nodes of files.
+    /// Visits an entry that is not a directory. `opener` can be used to read the nodes of a file.
     fn entry(&mut self, opener: &mut BlobOpener, dir: &Self::Dir, entry: Entry) -> Result<()>;
 
-    /// A part of a directory cannot be read.
+    /// Called when a node of a directory cannot be read.
     fn damaged(&mut self, dir: &Self::Dir, node: ChunkId, error: RestoreError) -> Result<()>;
 
-    /// Whether to look into a node.
+    /// Whether to read a node.
     fn descend(&mut self, _node: &ChunkId) -> bool {
         true
     }
 
-    /// Whether too much is open, so that one branch should be finished before others are begun.
+    /// Whether the visitor has too much open, so that the walk should finish one branch before it starts others.
     fn is_crowded(&self) -> bool {
         false
     }
 
-    /// An error when the walk should stop.
+    /// Returns an error if the walk should stop.
     fn check(&self) -> Result<()>;
 }
 
+/// A directory node that is waiting to be read.
 struct Job<D> {
     place: Place<D>,
     node: ChunkId,
     wanted: Wanted,
-    /// Nodes above it in the same directory, and directories above that.
+    /// The node's depth within its directory's index. `depth` is that of the directory in the tree.
     level: usize,
     depth: usize,
 }
 
 enum Place<D> {
-    /// A directory that is yet to be entered.
+    /// The top node of a directory that has not been entered yet, with its parent and its entry.
     Below(D, Entry),
-    /// A further node of one that was.
+    /// A node of a directory that was already entered.
     Within(D),
 }
 
-/// Walks what is wanted of the directory `dir`, whose top node is `node`.
+/// Walks the selected entries of the directory `dir`, whose top node is `node`.
 pub(crate) fn walk<V: Visitor>(
     opener: &mut BlobOpener,
     dir: V::Dir,
@@ -85,12 +87,12 @@ pub(crate) fn walk<V: Visitor>(
         let mut jobs = stack.split_off(stack.len().saturating_sub(batch));
         jobs.retain(|job| visitor.descend(&job.node));
         let fetched = opener.fetch(jobs.iter().map(|job| job.node))?;
-        // The stack's top is first in the tree.
-        let mut found = Vec::new();
+        // The top of the stack comes first in tree order.
+        let mut child_jobs = Vec::new();
         for job in jobs.into_iter().rev() {
             let dir = match job.place {
                 Place::Within(dir) => dir,
-                Place::Below(above, entry) => match visitor.enter(&above, &entry, job.wanted.is_whole())? {
+                Place::Below(parent, entry) => match visitor.enter(&parent, &entry, job.wanted.is_whole())? {
                     Some(dir) => dir,
                     None => continue,
                 },
@@ -111,9 +113,9 @@ pub(crate) fn walk<V: Visitor>(
                             if !visitor.wants(&dir, &entry)? {
                                 continue;
                             }
-                            let place = Place::Below(dir.clone(), entry);
-                            found.push(Job {
-                                place,
+                            let owner = Place::Below(dir.clone(), entry);
+                            child_jobs.push(Job {
+                                place: owner,
                                 node,
                                 wanted,
                                 level: 1,
@@ -126,9 +128,9 @@ pub(crate) fn walk<V: Visitor>(
                 }
                 Ok(Node::Dir(DirNode::Index(children))) => {
                     for node in wanted.children(children) {
-                        let place = Place::Within(dir.clone());
-                        found.push(Job {
-                            place,
+                        let owner = Place::Within(dir.clone());
+                        child_jobs.push(Job {
+                            place: owner,
                             node,
                             wanted: wanted.clone(),
                             level: level + 1,
@@ -144,7 +146,7 @@ pub(crate) fn walk<V: Visitor>(
                 Err(error) => return Err(error),
             }
         }
-        stack.extend(found.into_iter().rev());
+        stack.extend(child_jobs.into_iter().rev());
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What of a tree is wanted: paths, kept as a tree of names, and what patterns find.
+//! Selects the parts of a tree to restore, by path or by pattern. Selected paths are kept as a trie of names.
 
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
@@ -14,52 +14,52 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// Most matches of patterns: their paths are held in memory while the restore runs.
+/// Maximum number of pattern matches. Their paths are held in memory during the restore.
 const MATCHES_MAX: usize = 250_000;
 
-/// What below a directory is wanted.
+/// The entries that are selected below a directory.
 #[derive(Debug, Clone)]
 pub(crate) enum Wanted {
     /// Everything.
     All,
-    /// Only what these names lead to.
+    /// Only the listed children, each with its own selection.
     Some(Rc<BTreeMap<Vec<u8>, Wanted>>),
-    /// Everything but what these names lead to.
+    /// Everything except the listed paths.
     AllBut(Rc<Exceptions>),
 }
 
-/// Names that lead to what is not wanted; where there are no further ones, nothing is.
+/// A trie of excluded paths. A name without children is excluded together with its subtree.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Exceptions(BTreeMap<Vec<u8>, Rc<Exceptions>>);
 
 impl Exceptions {
     fn add(&mut self, path: &[Vec<u8>]) {
-        let Some((name, below)) = path.split_first() else {
+        let Some((name, rest)) = path.split_first() else {
             self.0.clear();
             return;
         };
         match self.0.get_mut(name) {
-            // What lies below an exception is one with it.
-            Some(known) if known.0.is_empty() => {}
-            Some(known) => Rc::make_mut(known).add(below),
+            // An ancestor of this path is already excluded.
+            Some(child) if child.0.is_empty() => {}
+            Some(child) => Rc::make_mut(child).add(rest),
             None => {
-                let mut fresh = Self::default();
-                if !below.is_empty() {
-                    fresh.add(below);
+                let mut new_child = Self::default();
+                if !rest.is_empty() {
+                    new_child.add(rest);
                 }
-                self.0.insert(name.clone(), Rc::new(fresh));
+                self.0.insert(name.clone(), Rc::new(new_child));
             }
         }
     }
 }
 
 impl Wanted {
-    /// Nothing yet.
+    /// Returns an empty selection.
     pub(crate) fn nothing() -> Self {
         Self::Some(Rc::default())
     }
 
-    /// The same without what those names lead to, if everything is wanted.
+    /// Excludes `paths` if everything is selected. Any other selection is returned unchanged.
     pub(crate) fn except(self, paths: &[Vec<Vec<u8>>]) -> Self {
         let mut paths = paths.iter().filter(|path| !path.is_empty()).peekable();
         match self {
@@ -72,40 +72,41 @@ impl Wanted {
         }
     }
 
-    /// Whether everything in a directory is wanted, save exceptions.
+    /// Whether the whole directory is selected, apart from exceptions.
     pub(crate) fn is_whole(&self) -> bool {
         !matches!(self, Self::Some(_))
     }
 
-    /// Also wants what lies at that path.
+    /// Adds the subtree at `path` to the selection.
     pub(crate) fn add(&mut self, path: &[Vec<u8>]) {
-        let mut at = self;
+        let mut current = self;
         for name in path {
-            match at {
-                // What lies below something wanted comes with it.
+            match current {
+                // An ancestor of this path is already selected.
                 Self::All | Self::AllBut(_) => return,
                 Self::Some(below) => {
-                    at = Rc::make_mut(below)
+                    current = Rc::make_mut(below)
                         .entry(name.clone())
                         .or_insert_with(Self::nothing);
                 }
             }
         }
-        *at = Self::All;
+        *current = Self::All;
     }
 
-    /// Also wants what another one does.
+    /// Adds another selection to this one.
     pub(crate) fn merge(&mut self, other: Self) {
         match (&mut *self, other) {
             (Self::All, _) => {}
             (_, Self::All) => *self = Self::All,
-            // Exceptions are made last, when nothing is added any more.
+            // Exceptions are applied last, after all paths have been added.
             (Self::AllBut(_), _) => {}
             (_, other @ Self::AllBut(_)) => *self = other,
-            (Self::Some(mine), Self::Some(theirs)) => {
-                let mine = Rc::make_mut(mine);
-                for (name, below) in theirs.iter() {
-                    mine.entry(name.clone())
+            (Self::Some(children), Self::Some(other_children)) => {
+                let children = Rc::make_mut(children);
+                for (name, below) in other_children.iter() {
+                    children
+                        .entry(name.clone())
                         .or_insert_with(Self::nothing)
                         .merge(below.clone());
                 }
@@ -113,7 +114,7 @@ impl Wanted {
         }
     }
 
-    /// What is wanted below that name; `None` when it is not.
+    /// Returns the selection for the child `name`, or `None` if it is not selected.
     pub(crate) fn below(&self, name: &[u8]) -> Option<Self> {
         match self {
             Self::All => Some(Self::All),
@@ -126,38 +127,38 @@ impl Wanted {
         }
     }
 
-    /// What is wanted below that name, where nothing beside it is.
+    /// Returns the selection for the child `name` if it is the only selected child.
     pub(crate) fn only(&self, name: &[u8]) -> Option<Self> {
         matches!(self, Self::Some(below) if below.len() == 1).then(|| self.below(name))?
     }
 
-    /// Those children of an index node that can hold what is wanted.
+    /// Returns the children of an index node that can contain selected entries.
     pub(crate) fn children(&self, children: Vec<IndexChild>) -> Vec<ChunkId> {
         match self {
             Self::All | Self::AllBut(_) => children.into_iter().map(|child| child.id).collect(),
             Self::Some(below) => {
-                // Names are in order, and so are the children that hold them.
-                let mut at: Vec<usize> = below
+                // The names are sorted, so duplicate indices are adjacent.
+                let mut indices: Vec<usize> = below
                     .keys()
                     .filter_map(|name| child_of(&children, name))
                     .collect();
-                at.dedup();
-                at.into_iter().map(|at| children[at].id).collect()
+                indices.dedup();
+                indices.into_iter().map(|indices| children[indices].id).collect()
             }
         }
     }
 }
 
-/// What patterns found in the trees of a snapshot.
+/// The matches of a pattern in the trees of a snapshot.
 pub(crate) struct Matches {
-    /// By the tree's place in the root: what is wanted, regular files, and their bytes.
+    /// Maps a tree's index in the root object to its selection, number of regular files and their total size.
     pub(crate) trees: BTreeMap<usize, (Wanted, u64, u64)>,
     count: usize,
 }
 
 impl Snapshot {
-    /// Everything that a pattern fits, which is read as absolute first and then, if it does not begin with a
-    /// slash, as relative to each tree.
+    /// Finds all entries that match a pattern. The pattern is first treated as absolute and then, unless it starts with
+    /// a slash, as relative to each tree.
     pub(crate) fn matches(
         &self,
         opener: &mut BlobOpener,
@@ -173,24 +174,24 @@ impl Snapshot {
             if relative && path.starts_with(b"/") {
                 break;
             }
-            for (at, tree) in self.root().sealed.trees.iter().enumerate() {
-                let above = names(&tree.path);
+            for (index, tree) in self.root().sealed.trees.iter().enumerate() {
+                let tree_path = names(&tree.path);
                 let mut reached = pattern.start();
-                let mut whole = false;
-                for name in above.iter().filter(|_| !relative) {
+                let mut tree_matches = false;
+                for name in tree_path.iter().filter(|_| !relative) {
                     reached = pattern.next(&reached, name);
-                    whole |= reached.is_match();
+                    tree_matches |= reached.is_match();
                 }
-                if whole {
-                    found.add(at, &[], &tree.entry)?;
+                if tree_matches {
+                    found.add(index, &[], &tree.entry)?;
                 } else if let EntryKind::Dir { node, .. } = tree.entry.kind
                     && reached.is_alive()
                 {
                     let mut finder = Finder {
                         found: &mut found,
                         pattern: &pattern,
-                        tree: at,
-                        above: above.len(),
+                        tree: index,
+                        above: tree_path.len(),
                         cancel,
                     };
                     let dir = (PathLink::root(&tree.path), Rc::new(reached));
@@ -225,7 +226,7 @@ impl Matches {
     }
 }
 
-/// Regular files at and below an entry, and their bytes.
+/// Returns the number and total size of the regular files at and below an entry.
 pub(crate) fn totals(entry: &Entry) -> (u64, u64) {
     match entry.kind {
         EntryKind::Dir { files, bytes, .. } => (files, bytes),
@@ -234,6 +235,7 @@ pub(crate) fn totals(entry: &Entry) -> (u64, u64) {
     }
 }
 
+/// A visitor that collects the matches of a pattern in one tree.
 struct Finder<'f> {
     found: &'f mut Matches,
     pattern: &'f Pattern,
@@ -274,7 +276,7 @@ impl Visitor for Finder<'_> {
     }
 
     fn damaged(&mut self, (dir, _): &Self::Dir, _node: ChunkId, error: RestoreError) -> Result<()> {
-        // What cannot be read might fit: better nothing than less than was asked for.
+        // The unreadable node might contain matches, so fail rather than restore less than was requested.
         Err(error.at(&dir.path()))
     }
 

@@ -1,4 +1,4 @@
-//! Differences between snapshots, and how little is read for them.
+//! Tests of snapshot comparison: the reported differences, and how few nodes are read to find them.
 
 use crate::{Difference, Snapshot, compare, testing::*};
 use holdfast_core::{ErrorKind, HasKind};
@@ -9,10 +9,10 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// Kind of change, path, and in what respects, as text.
+/// Compares two snapshots. Each line gives the kind of change, the path and the changed attributes.
 async fn told(before: &Snapshot, after: &Snapshot) -> Vec<String> {
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let sink = Arc::clone(&told);
+    let lines = Arc::new(Mutex::new(Vec::new()));
+    let sink = Arc::clone(&lines);
     compare(before, after, move |difference| {
         sink.lock().push(match difference {
             Difference::Added(entry) => format!("+ {}", crate::shown(&entry.path)),
@@ -25,15 +25,19 @@ async fn told(before: &Snapshot, after: &Snapshot) -> Vec<String> {
                     (change.owner, "owner"),
                     (change.mtime, "mtime"),
                 ];
-                let what: Vec<_> = all.iter().filter(|(is, _)| *is).map(|(_, name)| *name).collect();
-                format!("~ {} {}", crate::shown(&path), what.join(","))
+                let changed: Vec<_> = all
+                    .iter()
+                    .filter(|(is_changed, _)| *is_changed)
+                    .map(|(_, name)| *name)
+                    .collect();
+                format!("~ {} {}", crate::shown(&path), changed.join(","))
             }
         });
         ControlFlow::Continue(())
     })
     .await
     .unwrap();
-    std::mem::take(&mut *told.lock())
+    std::mem::take(&mut *lines.lock())
 }
 
 #[tokio::test]
@@ -75,7 +79,7 @@ async fn every_kind_of_change_is_told() {
         "+ /t/deep/er/g",
     ];
     let mut found = told(&a, &b).await;
-    // A directory's own entries come before what is in its directories.
+    // A directory's own entries are reported before the contents of its subdirectories.
     found.sort_by_key(|line| line.contains("/deep/"));
     assert_eq!(found, expected);
     assert_eq!(told(&a, &a).await, Vec::<String>::new());
@@ -89,13 +93,13 @@ fn wide(files: usize, changed: &[usize], without: &[usize]) -> Item {
     Item::Dir(0o755, items.collect())
 }
 
-/// Files of a large tree: a million of them when HOLDFAST_LONG is set.
+/// The number of files in a large tree: a million if `HOLDFAST_LONG` is set.
 fn large_files() -> usize {
     let is_long = std::env::var("HOLDFAST_LONG").is_ok_and(|value| value != "0" && !value.is_empty());
     if is_long { 1_000_000 } else { 50_000 }
 }
 
-/// Half of the files in one directory, half in directories of 100.
+/// A large tree with half of its files in one directory, and half in directories of 100 files.
 fn large(changed: &[usize], without: &[usize]) -> Item {
     let mut many = BTreeMap::new();
     for n in 0..large_files() / 200 {
@@ -124,7 +128,7 @@ async fn one_change_in_a_large_tree_reads_a_handful_of_nodes() {
     let nodes = || counts.nodes.swap(0, Ordering::Relaxed);
     let start = std::time::Instant::now();
     let all = told(&a, &b).await;
-    let taken = start.elapsed();
+    let elapsed = start.elapsed();
     assert_eq!(
         all,
         [
@@ -136,11 +140,11 @@ async fn one_change_in_a_large_tree_reads_a_handful_of_nodes() {
     );
     let read = nodes();
     let files = large_files();
-    eprintln!("diff of {files} files with 4 changes: {read} nodes read, {taken:?}");
+    eprintln!("diff of {files} files with 4 changes: {read} nodes read, {elapsed:?}");
     assert!(read <= 32, "{read} nodes for one change");
     assert_eq!(told(&b, &b).await, Vec::<String>::new());
     assert_eq!(nodes(), 0);
-    // Looking at one file or directory reads the way to it alone.
+    // Reading one file or listing one directory fetches only the nodes on its path.
     assert_eq!(
         b.read_file(b"/t/wide/f0000050", std::io::sink()).await.unwrap(),
         7
@@ -149,8 +153,8 @@ async fn one_change_in_a_large_tree_reads_a_handful_of_nodes() {
     assert!(read <= 4, "cat: {read}");
     let start = std::time::Instant::now();
     assert_eq!(b.list(b"/t/many/d007").await.unwrap().len(), 100);
-    let (read, taken) = (nodes(), start.elapsed());
-    eprintln!("ls of a directory of 100: {read} nodes read, {taken:?}");
+    let (read, elapsed) = (nodes(), start.elapsed());
+    eprintln!("ls of a directory of 100: {read} nodes read, {elapsed:?}");
     assert!(read <= 5, "ls: {read}");
     let start = std::time::Instant::now();
     assert_eq!(b.list(b"/t/wide").await.unwrap().len(), files / 2 - 1);
@@ -164,7 +168,7 @@ async fn one_change_in_a_large_tree_reads_a_handful_of_nodes() {
 
 #[tokio::test]
 async fn differences_of_random_directories_are_those_of_their_names() {
-    // Deletions and insertions at places that move the cuts of nodes.
+    // Delete and insert entries at positions that shift the node boundaries.
     for seed in 0..12_usize {
         let mut repo = Repo::new();
         let pick = |salt: usize, n: usize| (n.wrapping_mul(2_654_435_761) ^ salt.wrapping_mul(40_503)) >> 7;

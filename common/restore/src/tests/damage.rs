@@ -1,4 +1,4 @@
-//! Invariant 6 from inside: damaged bytes become another copy or an error, never wrong content.
+//! Unit tests of invariant 6: damaged data is read from another copy or reported as an error, and is never restored.
 
 use crate::{RestoreOptions, Snapshot, Verifier, VerifyReport, restore, testing::*};
 use holdfast_core::{ErrorKind, HasKind, SnapshotId, StoreId};
@@ -22,7 +22,7 @@ async fn verify(snapshot: &Snapshot) -> VerifyReport {
         .unwrap()
 }
 
-/// Every path of the tree that is restored is right; returns how many files are.
+/// Asserts that every restored file has the correct content, and returns their number.
 fn right_files(to: &std::path::Path) -> usize {
     let expected = [
         ("a/one", noise(1, 5000)),
@@ -52,10 +52,10 @@ async fn flipped_bits_are_found_and_never_restored() {
     assert_eq!(clean.findings.count, 0);
     assert_eq!((clean.bytes, clean.nodes), (45_100, 3));
     for (pack, bytes) in &repo.packs {
-        let mut at = 33;
-        while at < bytes.len() {
+        let mut offset = 33;
+        while offset < bytes.len() {
             let mut flipped = bytes.clone();
-            flipped[at] ^= 1 << (at % 8);
+            flipped[offset] ^= 1 << (offset % 8);
             damage(&store, pack, flipped);
             let snapshot = open(&repo, &root, &store).await;
             let found = verify(&snapshot).await.findings.count;
@@ -63,12 +63,12 @@ async fn flipped_bits_are_found_and_never_restored() {
             let report = restore(&snapshot, to.path(), RestoreOptions::default())
                 .await
                 .unwrap();
-            let right = right_files(to.path());
-            assert_eq!(right as u64, report.files);
-            // Damage in a pack's own directory is read past; any other costs something, and is said.
-            assert_eq!(report.problems.count > 0, right < 3, "byte {at}");
-            assert_eq!(found > 0, right < 3, "byte {at}");
-            at += bytes.len() / 40 + 1;
+            let correct = right_files(to.path());
+            assert_eq!(correct as u64, report.files);
+            // Damage in a pack's own directory is tolerated. Any other damage loses a file, and is reported.
+            assert_eq!(report.problems.count > 0, correct < 3, "byte {offset}");
+            assert_eq!(found > 0, correct < 3, "byte {offset}");
+            offset += bytes.len() / 40 + 1;
         }
         damage(&store, pack, bytes.clone());
     }
@@ -120,7 +120,7 @@ async fn another_copy_is_taken_where_there_is_one() {
     let store = MemStore::new(StoreId([1; 16]), 1 << 30);
     repo.put_packs(&store).await;
     assert_eq!(repo.packs.len(), 4);
-    // Half of the packs is damaged in every blob.
+    // Damage every blob in half of the packs.
     for (at, (pack, bytes)) in repo.packs.iter().enumerate().filter(|(at, _)| at % 2 == 0) {
         let directory = holdfast_repo::PackDirectory::verify(bytes, *pack, VAULT).unwrap();
         let mut flipped = bytes.clone();
@@ -176,17 +176,17 @@ async fn shared_content_is_verified_once() {
 async fn a_directory_store_is_read_past_a_damaged_pack_directory() {
     let mut repo = Repo::new();
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("store");
+    let temporary = tempfile::tempdir().unwrap();
+    let path = temporary.path().join("store");
     let store = DirStore::create(&path, StoreId([1; 16])).unwrap();
     repo.put_packs(&store).await;
     drop(store);
     for (pack, bytes) in &repo.packs {
         let file = path.join(ObjectName::pack(pack).as_str());
-        let mut cut = bytes.clone();
-        cut.truncate(bytes.len() - 60);
+        let mut truncated = bytes.clone();
+        truncated.truncate(bytes.len() - 60);
         fs::remove_file(&file).unwrap();
-        fs::write(&file, cut).unwrap();
+        fs::write(&file, truncated).unwrap();
     }
     let store: Arc<dyn Store> = Arc::new(DirStore::open_read_only(&path).unwrap());
     let source = crate::StoreSource::open(store, VAULT).await.unwrap();

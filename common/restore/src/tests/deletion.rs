@@ -1,4 +1,4 @@
-//! `delete`: the preview is the effect, and nothing outside is touched.
+//! Tests of the `delete` option: a dry run predicts exactly what is deleted, and nothing outside the target is touched.
 
 use crate::{OnRemoval, RestoreOptions, RestoreReport, Snapshot, restore, testing::*};
 use holdfast_core::{ErrorKind, HasKind};
@@ -12,28 +12,33 @@ use std::{
     sync::Arc,
 };
 
+/// Paths, each with whether it is a directory.
 type Told = BTreeSet<(Vec<u8>, bool)>;
 
+/// Restores in place with `delete`, and returns the report and the paths that were reported as removed.
 async fn run(snapshot: &Snapshot, to: &Path, paths: &[&str], dry_run: bool) -> (RestoreReport, Told) {
-    let told = Arc::new(Mutex::new(Told::new()));
-    let sink = Arc::clone(&told);
+    let removed = Arc::new(Mutex::new(Told::new()));
+    let sink = Arc::clone(&removed);
     let options = RestoreOptions {
         paths: paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
         in_place: true,
         delete: true,
         dry_run,
         on_removal: OnRemoval::new(move |path, is_dir| {
-            assert!(sink.lock().insert((path.to_vec(), is_dir)), "told twice");
+            assert!(
+                sink.lock().insert((path.to_vec(), is_dir)),
+                "removal was reported twice"
+            );
         }),
         ..Default::default()
     };
     let report = restore(snapshot, to, options).await.unwrap();
-    let told = std::mem::take(&mut *told.lock());
-    assert_eq!(report.removed, told.len() as u64);
-    (report, told)
+    let removed = std::mem::take(&mut *removed.lock());
+    assert_eq!(report.removed, removed.len() as u64);
+    (report, removed)
 }
 
-/// Everything below a directory: path and whether it is a directory.
+/// Lists all entries below a directory.
 fn all(root: &Path) -> Told {
     let mut found = Told::new();
     let mut stack = vec![root.to_path_buf()];
@@ -41,8 +46,8 @@ fn all(root: &Path) -> Told {
         for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
             let is_dir = entry.file_type().unwrap().is_dir();
             let path = entry.path();
-            let below = path.strip_prefix(root).unwrap().as_os_str().as_bytes();
-            found.insert(([b"/", below].concat(), is_dir));
+            let relative = path.strip_prefix(root).unwrap().as_os_str().as_bytes();
+            found.insert(([b"/", relative].concat(), is_dir));
             if is_dir {
                 stack.push(path);
             }
@@ -60,7 +65,7 @@ fn tree() -> Item {
     ])
 }
 
-/// A target with much that the snapshot does not have.
+/// Fills a target with many entries that the snapshot does not have.
 fn litter(to: &Path, outside: &Path) {
     let root = to.join("t");
     fs::create_dir_all(root.join("a/b/extra/deep/er")).unwrap();
@@ -79,7 +84,7 @@ fn litter(to: &Path, outside: &Path) {
     }
     symlink(outside, root.join("link-out")).unwrap();
     symlink(outside, root.join("a/b/extra/link-out")).unwrap();
-    // Where the snapshot has a directory.
+    // A symlink where the snapshot has a directory.
     symlink(outside.join("gone"), root.join("a/empty")).unwrap();
 }
 
@@ -99,7 +104,7 @@ async fn the_preview_is_the_effect() {
     assert_eq!(preview, effect);
     let after = all(to.path());
     let mut gone: Told = before.difference(&after).cloned().collect();
-    // A link that made way for a directory was replaced.
+    // This symlink was replaced by a directory, which does not count as a deletion.
     assert!(gone.remove(&(b"/t/a/empty".to_vec(), false)));
     assert_eq!(gone, effect);
     assert_same(&to.path().join("t"), &tree());
@@ -108,8 +113,8 @@ async fn the_preview_is_the_effect() {
         fs::read(outside.path().join("dir/precious")).unwrap(),
         b"precious"
     );
-    let (again, told) = run(&snapshot, to.path(), &[], true).await;
-    assert_eq!((again.removed, told.len()), (0, 0));
+    let (again, removed) = run(&snapshot, to.path(), &[], true).await;
+    assert_eq!((again.removed, removed.len()), (0, 0));
 }
 
 #[tokio::test]
@@ -117,16 +122,16 @@ async fn only_restored_directories_are_looked_through() {
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree())]).await;
     let (to, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     litter(to.path(), outside.path());
-    let (_, told) = run(&snapshot, to.path(), &["/t/a/b", "/t/keep"], false).await;
+    let (_, removed) = run(&snapshot, to.path(), &["/t/a/b", "/t/keep"], false).await;
     assert!(
-        told.iter().all(|(path, _)| path.starts_with(b"/t/a/b/extra")),
-        "{told:?}"
+        removed.iter().all(|(path, _)| path.starts_with(b"/t/a/b/extra")),
+        "{removed:?}"
     );
-    assert_eq!(told.len(), 6);
+    assert_eq!(removed.len(), 6);
     for path in ["t/extra file", "t/other/y", "t/was-dir/full/h", "beside/mine"] {
         assert!(to.path().join(path).exists(), "{path}");
     }
-    // Nothing is there at all.
+    // The target does not exist.
     let (report, _) = run(&snapshot, &to.path().join("new"), &[], true).await;
     assert_eq!(report.removed, 0);
 }
@@ -147,12 +152,13 @@ async fn what_is_not_known_is_not_deleted() {
         fs::create_dir_all(to.path().join(path).parent().unwrap()).unwrap();
         fs::write(to.path().join(path), "x").unwrap();
     }
-    let (report, told) = run(&found, to.path(), &[], false).await;
+    let (report, removed) = run(&found, to.path(), &[], false).await;
     assert!(report.problems.count > 0);
-    assert!(told.is_empty() && report.is_delete_withheld);
+    assert!(removed.is_empty() && report.is_delete_withheld);
     assert!(to.path().join("t/unreadable/mine").exists());
 
-    // A partial snapshot does not know what it lacks, and without --in-place nothing is there to delete.
+    // Deletion is refused for a partial snapshot, whose missing files are unknown, and without --in-place, where there
+    // is nothing to delete.
     let mut root = found.root().clone();
     root.clear.partial = true;
     let options = RestoreOptions {
@@ -173,9 +179,9 @@ async fn what_is_not_known_is_not_deleted() {
 
 #[tokio::test]
 async fn what_the_backup_left_out_stays() {
-    let left_out = |why| {
+    let left_out = |reason| {
         let attributes = Attributes {
-            left_out: Some(why),
+            left_out: Some(reason),
             ..Attributes::default()
         };
         Item::More(Box::new(dir([])), 7, attributes)
@@ -193,25 +199,29 @@ async fn what_the_backup_left_out_stays() {
     let tree = Item::More(Box::new(tree), 1, attributes);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let (to, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let stays = ["disk/mine", "cache/c", "a/big.iso", "new/deep/x.iso"];
-    let goes = ["a/extra", "new/other", "keep.iso", "a/cache/c"];
-    for path in stays.iter().chain(&goes) {
+    let kept_paths = ["disk/mine", "cache/c", "a/big.iso", "new/deep/x.iso"];
+    let deleted_paths = ["a/extra", "new/other", "keep.iso", "a/cache/c"];
+    for path in kept_paths.iter().chain(&deleted_paths) {
         let path = to.path().join("t").join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "x").unwrap();
     }
     symlink(outside.path(), to.path().join("t/linked")).unwrap();
     let (_, preview) = run(&snapshot, to.path(), &[], true).await;
-    let (report, told) = run(&snapshot, to.path(), &[], false).await;
+    let (report, removed) = run(&snapshot, to.path(), &[], false).await;
     assert_eq!(report.problems.listed, []);
-    assert_eq!(preview, told);
-    let gone = goes.map(|path| (format!("/t/{path}").into_bytes(), false));
+    assert_eq!(preview, removed);
+    let gone = deleted_paths.map(|path| (format!("/t/{path}").into_bytes(), false));
     assert_eq!(
-        told,
+        removed,
         gone.into_iter().chain([(b"/t/a/cache".to_vec(), true)]).collect()
     );
-    assert!(stays.iter().all(|path| to.path().join("t").join(path).exists()));
-    // Two directories and a link in the place of one, two files and what is in the excluded directory.
+    assert!(
+        kept_paths
+            .iter()
+            .all(|path| to.path().join("t").join(path).exists())
+    );
+    // Two directories, a symlink in place of a third, and the entries that match the exclude patterns.
     assert_eq!(report.left_out_kept, 5);
     let link = fs::symlink_metadata(to.path().join("t/linked")).unwrap();
     assert!(link.is_symlink() && to.path().join("t/made").is_dir());
@@ -227,9 +237,9 @@ async fn very_deep_directories_are_removed_without_a_deep_stack() {
         fs::create_dir(&path).unwrap();
         path.push("d");
     }
-    let (report, told) = run(&snapshot, to.path(), &[], false).await;
+    let (report, removed) = run(&snapshot, to.path(), &[], false).await;
     assert_eq!(report.problems.listed, []);
-    assert_eq!(told.len(), 400);
+    assert_eq!(removed.len(), 400);
     assert!(!to.path().join("t/deep").exists());
 }
 
@@ -252,7 +262,7 @@ async fn very_wide_directories_are_looked_through_in_parts() {
     let (report, effect) = run(&snapshot, to.path(), &[], false).await;
     assert_eq!(report.problems.listed, []);
     assert_eq!(preview, effect);
-    // What is in each, what is beside each, and those that the snapshot does not have.
+    // One file inside and one beside each directory, plus the 100 directories that the snapshot lacks.
     assert_eq!(effect.len(), 2600 + 2600 + 100);
     let after = all(to.path());
     assert_eq!(before.difference(&after).cloned().collect::<Told>(), effect);

@@ -1,4 +1,4 @@
-//! Restores come back as they were.
+//! Tests that a file restore reproduces the snapshot's trees.
 
 use crate::{Layout, Progress, RestoreError, RestoreOptions, RestoreReport, Snapshot, restore, testing::*};
 use holdfast_core::{ErrorKind, HasKind};
@@ -10,13 +10,14 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
+/// Restores a snapshot and asserts that there were no problems.
 async fn whole(snapshot: &Snapshot, to: &Path) -> RestoreReport {
     let report = restore(snapshot, to, RestoreOptions::default()).await.unwrap();
     assert_eq!(report.problems.listed, [], "{}", report.problems.count);
     report
 }
 
-/// Everything that a tree can hold, but devices.
+/// A tree with every kind of entry except devices.
 fn odd_tree() -> Item {
     let Item::Dir(_, mut items) = dir([
         ("empty", file("")),
@@ -42,7 +43,7 @@ fn odd_tree() -> Item {
         ),
         ("sticky", Item::Dir(0o1777, BTreeMap::new())),
     ]) else {
-        panic!("a directory");
+        panic!("expected a directory");
     };
     items.insert(b"\xff\xfe not utf-8 \n".to_vec(), file("named in bytes"));
     Item::Dir(0o750, items)
@@ -132,10 +133,12 @@ fn a_very_deep_tree_comes_back() {
         assert_eq!(whole(&snapshot, to.path()).await.dirs, 1501);
     };
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    // The test's own tree is built by recursion; nothing of a restore is.
-    let roomy = std::thread::Builder::new().stack_size(64 << 20);
+    // The test builds its tree recursively and needs a large stack. The restore does not recurse.
+    let large_stack = std::thread::Builder::new().stack_size(64 << 20);
     std::thread::scope(|scope| {
-        let thread = roomy.spawn_scoped(scope, || runtime.block_on(test)).unwrap();
+        let thread = large_stack
+            .spawn_scoped(scope, || runtime.block_on(test))
+            .unwrap();
         thread.join().unwrap();
     });
 }
@@ -244,7 +247,7 @@ async fn parts_come_back_alone() {
         assert!(matches!(error.kind(), ErrorKind::NotFound), "{bad}: {error}");
         assert!(!to.path().join("none").exists());
     }
-    // Directories on the way have their attributes.
+    // The parent directories of a selected path get their attributes.
     let report = restore(&snapshot, to.path(), part(&["a/b/c"])).await.unwrap();
     assert_eq!(report.dirs, 3);
     assert_eq!(
@@ -285,7 +288,7 @@ async fn a_target_in_use_is_refused_unless_in_place() {
     assert_eq!(fs::read(root.join("dir/inner")).unwrap(), b"of the snapshot");
     assert_eq!(fs::read(root.join("dir/mine")).unwrap(), b"kept");
     assert_eq!(fs::read_link(root.join("link")).unwrap(), Path::new("file"));
-    // A directory is never removed to make room.
+    // A directory is never removed to make way for a file.
     assert_eq!(report.problems.count, 1);
     assert_eq!(report.problems.listed[0].path, b"/t/was-dir");
     assert_eq!(report.kind(), Some(ErrorKind::Partial));
@@ -307,7 +310,7 @@ async fn a_target_that_is_no_directory_is_refused() {
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
-    // The way to the target is the caller's word, and may be a link.
+    // The caller chooses the path to the target, so it may contain a symlink.
     symlink(to.path(), to.path().join("way")).unwrap();
     whole(&snapshot, &to.path().join("way/target")).await;
 }
@@ -324,12 +327,12 @@ async fn owners_come_back_for_root_and_are_counted_otherwise() {
         }
     };
     let entry = foreign(&mut repo, Item::File(0o4755, b"x".to_vec()));
-    let (mut snapshot_of, _) = snapshot(&mut repo, &[("/f", file("x"))]).await;
-    let mut root = snapshot_of.root().clone();
+    let (mut modified, _) = snapshot(&mut repo, &[("/f", file("x"))]).await;
+    let mut root = modified.root().clone();
     root.sealed.trees[0].entry = entry;
-    snapshot_of = snapshot_of.with_root(root);
+    modified = modified.with_root(root);
     let to = tempfile::tempdir().unwrap();
-    let report = whole(&snapshot_of, to.path()).await;
+    let report = whole(&modified, to.path()).await;
     let stat = fs::metadata(to.path().join("f")).unwrap();
     if rustix::process::geteuid().is_root() && report.owners_kept == 0 {
         assert_eq!(
@@ -341,7 +344,7 @@ async fn owners_come_back_for_root_and_are_counted_otherwise() {
         assert_eq!(
             stat.permissions().mode() & 0o7777,
             0o755,
-            "set-id for another owner than the one meant"
+            "the set-ID bit was kept for a different owner"
         );
     }
 }
@@ -365,20 +368,20 @@ async fn stopping_leaves_no_incomplete_file() {
     });
     let outcome = restore(&snapshot, to.path(), options).await;
     watcher.join().unwrap();
-    let left = to.path().join("t/large");
+    let large = to.path().join("t/large");
     match outcome {
         Err(error) => {
             assert_eq!(error.kind(), ErrorKind::Interrupted);
-            assert!(!left.exists());
+            assert!(!large.exists());
         }
-        Ok(_) => assert_eq!(fs::metadata(left).unwrap().len(), 30 << 20),
+        Ok(_) => assert_eq!(fs::metadata(large).unwrap().len(), 30 << 20),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_files_of_any_length_come_back() {
     let mut repo = Repo::new();
-    // Segments begin and end anywhere, whatever the blocks of the disk are.
+    // Chunk boundaries are not aligned with disk blocks.
     repo.chunk_len = 300_001;
     let lengths = [8 << 20, (8 << 20) + 1, (33 << 20) - 4095, (12 << 20) + 4096];
     let names = ["even", "one more", "nearly", "a block more"];

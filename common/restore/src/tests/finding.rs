@@ -1,4 +1,4 @@
-//! `find` over several snapshots.
+//! Tests of `find` across several snapshots.
 
 use crate::{
     read::find::{Query, find},

@@ -1,4 +1,5 @@
-//! Invariant 8 from inside: trees, links and neighbours that try to lead a restore out of its target.
+//! Unit tests of invariant 8: malicious trees, symlinks and concurrent changes cannot make a restore write outside its
+//! target.
 
 use crate::{RestoreOptions, restore, testing::*};
 use holdfast_core::{ErrorKind, HasKind};
@@ -15,7 +16,7 @@ use std::{
 #[tokio::test]
 async fn names_that_climb_are_refused() {
     let mut repo = Repo::new();
-    // The encoding above is right: an honest name passes.
+    // A valid name is restored, which shows that the hand-made encoding is correct.
     let honest = repo.crafted(&[(b"honest", Crafted::EmptyFile)]);
     let nodes: Vec<_> = [&b".."[..], b".", b"a/b", b"../x", b"/abs", b"nul\0"]
         .iter()
@@ -38,8 +39,8 @@ async fn names_that_climb_are_refused() {
             .collect(),
     );
     let (snapshot, _) = snapshot(&mut repo, &[("/t", tree)]).await;
-    let above = tempfile::tempdir().unwrap();
-    let to = above.path().join("to");
+    let parent = tempfile::tempdir().unwrap();
+    let to = parent.path().join("to");
     let report = restore(&snapshot, &to, RestoreOptions::default()).await.unwrap();
     assert_eq!(report.problems.count, 7, "{:?}", report.problems);
     assert!(
@@ -51,7 +52,7 @@ async fn names_that_climb_are_refused() {
     );
     assert!(to.join("t/honest/honest").is_file());
     assert_eq!(report.files, 1);
-    assert_eq!(fs::read_dir(above.path()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 1);
     assert!(!to.join("t/inner").exists());
 }
 
@@ -99,7 +100,7 @@ async fn links_in_the_way_are_never_followed() {
     assert_eq!(fs::read(outside.path().join("precious")).unwrap(), b"precious");
     assert_eq!(fs::read_dir(outside.path().join("inner")).unwrap().count(), 0);
 
-    // On the way to a tree nothing is replaced: a link there may be meant, and is refused.
+    // A symlink above a tree may be intentional, so it is not replaced; the tree is refused.
     rustix::fs::rename(to.path().join("a"), to.path().join("b")).unwrap();
     symlink(outside.path(), to.path().join("a")).unwrap();
     let report = restore(&snapshot, to.path(), options).await.unwrap();
@@ -155,32 +156,32 @@ async fn links_swapped_in_meanwhile_lead_nowhere() {
 async fn a_tree_that_contradicts_itself_is_a_problem_and_leaves_nothing() {
     let mut repo = Repo::new();
     let chunk = repo.chunk(b"five!");
-    let lie = |content, size| {
+    let raw_file = |content, size| {
         Item::Raw(EntryKind::File {
             size,
             strategy: Strategy::ContentDefined,
             content,
         })
     };
-    let wrong_len = lie(Content::Inline(vec![ChunkRef { len: 6, ..chunk }]), 6);
-    let data_as_node = lie(Content::Node(chunk.id), 5);
+    let wrong_len = raw_file(Content::Inline(vec![ChunkRef { len: 6, ..chunk }]), 6);
+    let data_as_node = raw_file(Content::Node(chunk.id), 5);
     let data_as_dir = Item::Raw(EntryKind::Dir {
         node: chunk.id,
         files: 0,
         bytes: 0,
     });
-    let repo_chunk = repo.chunk_len;
+    let default_chunk_len = repo.chunk_len;
     repo.chunk_len = 100;
     let EntryKind::File { content: tree, .. } = repo.entry(b"x", &file(noise(9, 2000))).kind else {
         panic!("a file")
     };
-    repo.chunk_len = repo_chunk;
+    repo.chunk_len = default_chunk_len;
     let items = dir([
         ("wrong-len", wrong_len),
         ("data-as-node", data_as_node),
         ("data-as-dir", data_as_dir),
-        ("too-short", lie(tree.clone(), 2001)),
-        ("too-long", lie(tree, 1999)),
+        ("too-short", raw_file(tree.clone(), 2001)),
+        ("too-long", raw_file(tree, 1999)),
         ("good", file("good")),
     ]);
     let (snapshot, _) = snapshot(&mut repo, &[("/t", items)]).await;

@@ -1,5 +1,5 @@
-//! Invariant 8 with generated snapshots and targets: whatever they hold, nothing outside of the target
-//! changes, nothing hangs, and memory stays bounded. `HOLDFAST_SEED` repeats a run.
+//! Randomised tests of invariant 8. For any snapshot and target, nothing outside the target changes, nothing hangs, and
+//! memory use stays bounded. Set `HOLDFAST_SEED` to repeat a run.
 
 use crate::{RestoreOptions, Snapshot, StoreSource, restore, testing::*};
 use holdfast_core::{ChunkId, SnapshotId, StoreId};
@@ -16,7 +16,7 @@ use std::{
     },
 };
 
-/// Snapshots that are made and restored.
+/// The number of snapshots that are generated and restored.
 const CASES: u64 = 240;
 
 struct Rng(u64);
@@ -53,6 +53,7 @@ fn seed() -> u64 {
     seed
 }
 
+/// A file entry whose size and content need not agree.
 fn lie(size: u64, content: Content) -> Item {
     Item::Raw(EntryKind::File {
         size,
@@ -61,7 +62,7 @@ fn lie(size: u64, content: Content) -> Item {
     })
 }
 
-/// A file of these segments, whatever is wrong with them.
+/// A file made of these segments, even if they are invalid.
 fn segmented(repo: &mut Repo, size: u64, segments: impl IntoIterator<Item = Segment>) -> Item {
     let keys = Arc::clone(&repo.keys);
     let mut builder = FileBuilder::default();
@@ -87,11 +88,11 @@ fn parts(chunks: &[(ChunkId, u32, u32)], hash: ChunkId) -> Segment {
     })
 }
 
-/// One thing that is not what it should be.
+/// Generates one malicious or invalid item.
 fn hostile_item(repo: &mut Repo, rng: &mut Rng, outside: &Path, depth: u32) -> Item {
     let chunk = repo.chunk(&noise(rng.below(4) as u8, 5000));
     let wrong = ChunkId([rng.below(255) as u8; 32]);
-    let up = |name: &str| outside.join(name).to_str().unwrap().to_owned();
+    let outside_path = |name: &str| outside.join(name).to_str().unwrap().to_owned();
     match rng.below(18) {
         0 => {
             let names: &[&[u8]] = &[
@@ -107,12 +108,12 @@ fn hostile_item(repo: &mut Repo, rng: &mut Rng, outside: &Path, depth: u32) -> I
             ];
             dir_of(repo.crafted(&[(rng.pick(names), Crafted::EmptyFile)]))
         }
-        // The same name twice: a link and then something through it.
+        // The same name twice: first a symlink, then a file that would be written through it.
         1 => dir_of(repo.crafted(&[
-            (b"x", Crafted::Link(up("").into_bytes())),
+            (b"x", Crafted::Link(outside_path("").into_bytes())),
             (b"x", Crafted::EmptyFile),
         ])),
-        2 => link(&up("precious")),
+        2 => link(&outside_path("precious")),
         3 => link(rng.pick(&[
             "..",
             "../..",
@@ -127,13 +128,13 @@ fn hostile_item(repo: &mut Repo, rng: &mut Rng, outside: &Path, depth: u32) -> I
             rdev: rng.below(1 << 20),
         }),
         6 => Item::Fifo(rng.below(0o10000) as u32),
-        // Set-id programs, and modes that lock us out.
+        // Set-ID programs, and modes that deny the owner access.
         7 => Item::File(rng.below(0o10000) as u32, b"#!/bin/sh\n".to_vec()),
         8 => Item::Dir(
             rng.below(0o10000) as u32,
             BTreeMap::from([(b"in".to_vec(), file("in"))]),
         ),
-        // Lengths that are not those of the content.
+        // Lengths that do not match the content.
         9 => {
             let len = 1 + rng.below(4 << 20) as u32;
             lie(len.into(), Content::Inline(vec![ChunkRef { len, ..chunk }]))
@@ -143,7 +144,7 @@ fn hostile_item(repo: &mut Repo, rng: &mut Rng, outside: &Path, depth: u32) -> I
             rng.next() >> rng.below(60),
             Content::Node(rng.pick(&[&chunk.id, &wrong]).to_owned()),
         ),
-        // Parts from outside of a chunk, with a wrong hash, of what is no data.
+        // Extents that are outside their chunk, have a wrong hash, or refer to a blob that is not data.
         12 => {
             let from = rng.below(4 << 20) as u32;
             let part = parts(&[(chunk.id, from.min(4_190_000), 4000)], chunk.id);
@@ -158,7 +159,7 @@ fn hostile_item(repo: &mut Repo, rng: &mut Rng, outside: &Path, depth: u32) -> I
             let part = parts(&[(node, 0, 10)], wrong);
             segmented(repo, 10, [part])
         }
-        // Holes that no disk could hold.
+        // Holes that are larger than any disk.
         15 => {
             let len = 1 << (20 + rng.below(43));
             segmented(repo, len, [Segment::Hole(len)])
@@ -178,11 +179,11 @@ fn hostile_item(repo: &mut Repo, rng: &mut Rng, outside: &Path, depth: u32) -> I
             });
             Item::Dir(0o755, items.collect())
         }
-        _ => link(&up("dir")),
+        _ => link(&outside_path("dir")),
     }
 }
 
-/// A target that is not what it should be either.
+/// Fills a target with random obstacles, including links to `outside`.
 fn litter(root: &Path, rng: &mut Rng, outside: &Path) {
     fs::create_dir_all(root).unwrap();
     for n in 0..6 {
@@ -207,7 +208,7 @@ fn litter(root: &Path, rng: &mut Rng, outside: &Path) {
     }
 }
 
-/// Path, inode, type, length, times and content of everything.
+/// The path, inode, mode, modification time and content of every entry below `root`.
 fn picture(root: &Path) -> Vec<(std::path::PathBuf, u64, u64, i64, i64, Vec<u8>)> {
     let mut all = Vec::new();
     let mut stack = vec![root.to_path_buf()];
@@ -221,7 +222,7 @@ fn picture(root: &Path) -> Vec<(std::path::PathBuf, u64, u64, i64, i64, Vec<u8>)
         if stat.is_dir() {
             stack.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
         }
-        // Not ctime: a hard link to it moves that, and its end too.
+        // Omit ctime, because creating or removing a hard link changes it.
         all.push((
             path,
             stat.ino(),
@@ -238,8 +239,8 @@ fn picture(root: &Path) -> Vec<(std::path::PathBuf, u64, u64, i64, i64, Vec<u8>)
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_outside_changes_whatever_a_snapshot_holds() {
     let seed = seed();
-    let above = tempfile::tempdir().unwrap();
-    let outside = above.path().join("outside");
+    let parent = tempfile::tempdir().unwrap();
+    let outside = parent.path().join("outside");
     fs::create_dir_all(outside.join("dir")).unwrap();
     fs::write(outside.join("precious"), "precious").unwrap();
     fs::write(outside.join("dir/inner"), "precious").unwrap();
@@ -254,7 +255,7 @@ async fn nothing_outside_changes_whatever_a_snapshot_holds() {
         });
         let tree = Item::Dir(0o755, items.collect());
         let trees: Vec<(&str, Item)> = match rng.below(4) {
-            // Trees that meet, below what may be a link of the first.
+            // Overlapping trees, whose paths may pass through a symlink in the first tree.
             0 => vec![
                 ("/t", tree),
                 ("/t/i0", dir([("planted", file("planted"))])),
@@ -264,7 +265,7 @@ async fn nothing_outside_changes_whatever_a_snapshot_holds() {
             _ => vec![("/t", tree)],
         };
         let (snapshot, _store) = snapshot(&mut repo, &trees).await;
-        let to = above.path().join("to");
+        let to = parent.path().join("to");
         let in_place = rng.below(3) > 0;
         if in_place {
             litter(&to.join("t"), &mut rng, &outside);
@@ -283,7 +284,7 @@ async fn nothing_outside_changes_whatever_a_snapshot_holds() {
                     restored += report.files;
                     refused += report.problems.count;
                 }
-                // What ends a restore must say why; a disk that is full would be one that was filled.
+                // A restore may fail, but not by filling the disk.
                 Err(error) => assert!(!error.to_string().contains("No space"), "case {case}: {error}"),
             }
         }
@@ -294,18 +295,18 @@ async fn nothing_outside_changes_whatever_a_snapshot_holds() {
             picture(&outside),
             "case {case} of seed {seed} wrote outside"
         );
-        let names: Vec<_> = fs::read_dir(above.path())
+        let names: Vec<_> = fs::read_dir(parent.path())
             .unwrap()
             .map(|e| e.unwrap().file_name())
             .collect();
         assert_eq!(names.len(), 2, "case {case} of seed {seed}: {names:?}");
         remove(&to);
     }
-    eprintln!("{CASES} hostile snapshots: {restored} files restored, {refused} things refused");
+    eprintln!("{CASES} hostile snapshots: {restored} files restored, {refused} entries refused");
     assert!(restored > 0 && refused > 0);
 }
 
-/// Exchanges directories of the target for links that lead out, again and again.
+/// Spawns a thread that keeps replacing entries of the target with symlinks that point outside it.
 fn swap(root: &Path, outside: &Path, stop: &Arc<AtomicBool>) -> std::thread::JoinHandle<()> {
     let (root, outside, stop) = (root.to_path_buf(), outside.to_path_buf(), Arc::clone(stop));
     std::thread::spawn(move || {
@@ -327,7 +328,7 @@ fn swap(root: &Path, outside: &Path, stop: &Arc<AtomicBool>) -> std::thread::Joi
     })
 }
 
-/// Removes a target, whatever modes its directories have.
+/// Removes a target, regardless of the modes of its directories.
 fn remove(root: &Path) {
     let mut stack = vec![root.to_path_buf()];
     while let Some(path) = stack.pop() {
@@ -370,13 +371,14 @@ async fn a_device_or_pipe_in_the_way_is_not_opened() {
     assert_same(&to.path().join("t"), &tree);
 }
 
-/// What a restore may take beyond the test's own needs: content in flight, caches, and blobs of a fetch.
+/// Maximum memory use of the restore process, including content in flight, caches and fetched blobs.
 const MEMORY_MAX: u64 = 320 << 20;
 
-/// Where [`bombs_made`] and [`bombs_restored`] work.
+/// The environment variable with the working directory of [`bombs_made`] and [`bombs_restored`].
 const BOMBS_DIR: &str = "HOLDFAST_TEST_BOMBS";
 
-/// In processes of their own, where nothing else takes memory.
+/// Builds and restores a snapshot that is designed to exhaust memory. Each step runs in its own process, so that no
+/// other test affects the measurement.
 #[test]
 fn bombs_take_bounded_memory() {
     let dir = tempfile::tempdir().unwrap();
@@ -393,16 +395,17 @@ fn bombs_take_bounded_memory() {
     };
     run("bombs_made");
     let text = run("bombs_restored");
-    let took = text.lines().find_map(|line| line.strip_prefix("bombs took "));
-    let took: u64 = took.unwrap().trim().parse().unwrap();
-    eprintln!("bombs took {} MiB", took >> 20);
-    assert!(took < MEMORY_MAX, "{took} bytes");
+    let peak = text.lines().find_map(|line| line.strip_prefix("bombs took "));
+    let peak: u64 = peak.unwrap().trim().parse().unwrap();
+    eprintln!("bombs took {} MiB", peak >> 20);
+    assert!(peak < MEMORY_MAX, "{peak} bytes");
 }
 
 fn bombs_dir() -> std::path::PathBuf {
     std::env::var_os(BOMBS_DIR).expect("run by another test").into()
 }
 
+/// A size from `/proc/self/status`, in bytes.
 fn status(key: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with(key)).unwrap();
@@ -416,7 +419,7 @@ async fn bombs_made() {
     let mut repo = Repo::new();
     let len = 1 << 20;
     let chunks: Vec<ChunkRef> = (0..200).map(|n| repo.chunk(&noise(n, len))).collect();
-    // 2000 segments, each of 64 different chunks, of which few are in the cache when they are needed.
+    // 2000 segments of 64 different chunks each, few of which are cached when they are needed.
     let many = (0..2000).map(|n| {
         let of = |k: usize| chunks[(n * 7 + k * 3) % chunks.len()].id;
         let all: Vec<_> = (0..64).map(|k| (of(k), (n % 100) as u32, 16)).collect();
@@ -425,11 +428,11 @@ async fn bombs_made() {
             .collect();
         parts(&all, repo.keys.data_id(&content))
     });
-    // As many as take a second, each of them fetched anew.
+    // Keep as many as take about a second to restore, since each is fetched again.
     let many: Vec<Segment> = many.take(60).collect();
     let size = many.len() as u64 * 64 * 16;
-    let right = segmented(&mut repo, size, many);
-    // Chunks said to be of one byte, which are a million.
+    let valid = segmented(&mut repo, size, many);
+    // Chunks of 1 MiB that claim to be one byte long.
     let short = (0..2000).map(|n| {
         Segment::Whole(ChunkRef {
             len: 1,
@@ -437,7 +440,7 @@ async fn bombs_made() {
         })
     });
     let short = segmented(&mut repo, 2000, short);
-    // 64 chunks in each of 2000 segments with a wrong hash.
+    // 2000 segments of 64 chunks each, with a wrong hash.
     let wrong = (0..2000).map(|n: usize| {
         let all: Vec<_> = (0..64)
             .map(|k| (chunks[(n + k * 3) % chunks.len()].id, 0, 1))
@@ -445,10 +448,10 @@ async fn bombs_made() {
         parts(&all, ChunkId([n as u8; 32]))
     });
     let wrong = segmented(&mut repo, 2000 * 64, wrong);
-    // Links of a node to itself cannot be made; very many entries can.
+    // A node cannot link to itself, but a directory can have very many entries.
     let tiny = (0..20_000).map(|n| (format!("{n}").into_bytes(), file("")));
     let tree = dir([
-        ("right", right),
+        ("right", valid),
         ("short", short),
         ("wrong", wrong),
         ("tiny", Item::Dir(0o755, tiny.collect())),

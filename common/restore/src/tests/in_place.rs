@@ -1,4 +1,4 @@
-//! Restores over what is there: only what differs is fetched and written, and what was interrupted goes on.
+//! Tests of in-place restores: only the differences are fetched and written, and an interrupted restore resumes.
 
 use crate::{RestoreOptions, RestoreReport, Snapshot, restore, testing::*};
 use holdfast_repo::{Content, EntryKind, Segment, Strategy};
@@ -26,6 +26,7 @@ async fn run(snapshot: &Snapshot, to: &Path, overwrite: bool) -> RestoreReport {
     report
 }
 
+/// Overwrites bytes of a file at an offset.
 fn poke(path: &Path, offset: u64, bytes: &[u8]) {
     let file = fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(bytes, offset).unwrap();
@@ -42,7 +43,7 @@ async fn only_segments_that_differ_are_fetched_and_written() {
     let data = || counts.data.swap(0, Ordering::Relaxed);
     assert_eq!(data(), 25);
 
-    // Nothing differs: nothing is touched.
+    // Nothing differs, so nothing is modified.
     let before = fs::metadata(&large).unwrap();
     let report = in_place(&counted, to.path()).await;
     let after = fs::metadata(&large).unwrap();
@@ -58,13 +59,13 @@ async fn only_segments_that_differ_are_fetched_and_written() {
     poke(&large, 20 * MIB as u64, &[0; 5]);
     poke(&large, 24 * MIB as u64, b"more than there should be");
     let report = run(&counted, to.path(), true).await;
-    // Each is checked once before the file is written over.
+    // Each segment is fetched twice, because it is verified before the file is overwritten.
     assert_eq!(data(), 2 * 2);
     assert_eq!(report.bytes - report.bytes_kept, 2 * MIB as u64);
     assert_eq!(fs::metadata(&large).unwrap().ino(), inode);
     assert_same(&to.path().join("t"), &tree);
 
-    // Half of it is gone.
+    // The second half of the file is missing.
     fs::File::options()
         .write(true)
         .open(&large)
@@ -114,11 +115,12 @@ async fn what_is_shared_or_open_to_others_is_never_written_through() {
         assert!(fs::read(outside.path().join(name)).unwrap() == old, "{name}");
     }
     assert_ne!(fs::metadata(root.join("open")).unwrap().ino(), inode);
-    // What could be copied was: 1 segment of each of the two that can be looked at, all 9 of the link's.
+    // Matching content was copied locally. Only 1 segment of each of the two readable files is fetched, but all 9 for
+    // the symlink.
     assert!(counts.data.load(Ordering::Relaxed) <= 1 + 9 + 2 + 1);
 }
 
-/// A file with parts of chunks and holes, and its content.
+/// Builds a file with whole chunks, parts of chunks and a hole. Returns it with its content.
 fn mixed(repo: &mut Repo) -> (Item, Vec<u8>) {
     use holdfast_repo::{Extent, FileBuilder, Parts};
     let keys = Arc::clone(&repo.keys);
@@ -174,7 +176,7 @@ async fn parts_and_holes_are_compared_too() {
     counts.data.store(0, Ordering::Relaxed);
     in_place(&snapshot, to.path()).await;
     assert_eq!(counts.data.load(Ordering::Relaxed), 0);
-    // Something where the hole is, and in the part.
+    // Write data into the hole, and then into the segment that is made of parts.
     poke(&path, 7 * MIB as u64 + 3, b"not a hole");
     run(&snapshot, to.path(), true).await;
     assert_eq!(counts.data.load(Ordering::Relaxed), 0);
@@ -213,7 +215,7 @@ async fn a_stopped_restore_does_not_look_finished_and_goes_on() {
         assert!(!large.exists());
         counts.data.store(0, Ordering::Relaxed);
         let report = in_place(&snapshot, to.path()).await;
-        assert!(report.bytes_kept > 0, "it began anew");
+        assert!(report.bytes_kept > 0, "the restore started from the beginning");
         assert!(counts.data.load(Ordering::Relaxed) < 60);
     }
     assert_same(&to.path().join("t"), &tree);
@@ -225,14 +227,14 @@ async fn what_a_killed_restore_left_is_removed_and_nothing_else() {
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
     in_place(&snapshot, to.path()).await;
-    let left = ".holdfast-01ARZ3NDEKTSV4RRFFQ69G5FAV-7";
+    let leftover = ".holdfast-01ARZ3NDEKTSV4RRFFQ69G5FAV-7";
     for dir in ["", "t", "t/dir"] {
-        fs::write(to.path().join(dir).join(left), "half").unwrap();
+        fs::write(to.path().join(dir).join(leftover), "half").unwrap();
         fs::write(to.path().join(dir).join(".holdfast-mine"), "mine").unwrap();
     }
     in_place(&snapshot, to.path()).await;
     for dir in ["", "t", "t/dir"] {
-        assert!(!to.path().join(dir).join(left).exists(), "{dir}");
+        assert!(!to.path().join(dir).join(leftover).exists(), "{dir}");
         assert!(to.path().join(dir).join(".holdfast-mine").exists(), "{dir}");
     }
 }
@@ -246,7 +248,7 @@ async fn a_file_whose_content_is_lost_keeps_what_was_there() {
         ..
     } = repo.entry(b"large", &file(&good)).kind
     else {
-        panic!("a node");
+        panic!("expected a file with a node");
     };
     let tree = dir([("large", file(&good))]);
     let (snapshot, store) = snapshot(&mut repo, &[("/t", tree.clone())]).await;
@@ -265,7 +267,7 @@ async fn a_file_whose_content_is_lost_keeps_what_was_there() {
     };
     let report = restore(&snapshot, to.path(), options).await.unwrap();
     assert_eq!(report.problems.count, 1, "{:?}", report.problems);
-    let left = fs::read(&large).unwrap();
-    assert_eq!(left.len(), good.len());
-    assert!(left[..4 * MIB] == good[..4 * MIB]);
+    let remaining = fs::read(&large).unwrap();
+    assert_eq!(remaining.len(), good.len());
+    assert!(remaining[..4 * MIB] == good[..4 * MIB]);
 }

@@ -1,4 +1,4 @@
-//! Extended attributes, hard links, flags and holes come back, and cannot be used against the target.
+//! Tests that extended attributes, hard links, flags and holes are restored, and cannot be abused to attack the target.
 
 use crate::{RestoreOptions, RestoreReport, Snapshot, restore, testing::*};
 use holdfast_repo::{Attributes, HardLink};
@@ -14,6 +14,7 @@ use std::{
     },
 };
 
+/// Restores a snapshot and asserts that there were no problems.
 async fn whole(snapshot: &Snapshot, to: &Path) -> RestoreReport {
     let report = restore(snapshot, to, RestoreOptions::default()).await.unwrap();
     assert_eq!(report.problems.listed, [], "{}", report.problems.count);
@@ -35,7 +36,7 @@ fn more(item: Item, inode: u64, attributes: Attributes) -> Item {
     Item::More(Box::new(item), inode, attributes)
 }
 
-/// A name of a file that has so many.
+/// One hard link to a file that has `names` links in total.
 fn name_of(item: Item, inode: u64, names: u64) -> Item {
     let hard_link = Some(HardLink { device: 5, names });
     let attributes = Attributes {
@@ -63,7 +64,7 @@ fn xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
     Some(value)
 }
 
-/// user::rw-, user:7:rw-, group::r--, mask::rw-, other::---
+/// An encoded ACL: `user::rw-, user:7:rw-, group::r--, mask::rw-, other::---`.
 const LIST: &[u8] = b"\x02\0\0\0\
     \x01\0\x06\0\xff\xff\xff\xff\x02\0\x06\0\x07\0\0\0\x04\0\x04\0\xff\xff\xff\xff\
     \x10\0\x06\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
@@ -129,7 +130,7 @@ async fn extended_attributes_come_back_on_everything() {
     let root = to.path().join("t");
     assert_same(&root, &items);
     let Item::Dir(_, items) = items else {
-        panic!("a directory")
+        panic!("expected a directory")
     };
     for (name, item) in items {
         let Item::More(_, _, attributes) = item else {
@@ -157,10 +158,10 @@ async fn what_was_there_before_does_not_stay() {
     let set = |path: &Path, name: &str, value: &[u8]| {
         rustix::fs::setxattr(path, name, value, XattrFlags::empty()).unwrap();
     };
-    // A target that gives a list to whatever is made in it …
-    let mut list = LIST.to_vec();
-    list[6] = 7; // user::rwx, so that not only root gets into the directories
-    set(to.path(), "system.posix_acl_default", &list);
+    // The target has a default ACL, which new entries would inherit.
+    let mut acl = LIST.to_vec();
+    acl[6] = 7; // user::rwx, so that users other than root can enter the directories
+    set(to.path(), "system.posix_acl_default", &acl);
     whole(&snapshot, to.path()).await;
     for path in ["t", "t/file", "t/dir", "t/dir/inner"] {
         let path = to.path().join(path);
@@ -169,7 +170,7 @@ async fn what_was_there_before_does_not_stay() {
         }
     }
     assert_same(&to.path().join("t"), &tree);
-    // … and directories that had something of their own.
+    // Existing entries have extended attributes of their own.
     set(&to.path().join("t/dir"), "user.old", b"x");
     set(&to.path().join("t/file"), "user.old", b"x");
     restore(&snapshot, to.path(), in_place()).await.unwrap();
@@ -254,7 +255,7 @@ async fn names_whose_first_cannot_be_made_or_linked_to_get_the_content_all_the_s
     let tree = dir([("a", shared()), ("b", shared()), ("c", shared())]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
-    // A directory, which is never removed to make room.
+    // A directory blocks the first link, and is never removed to make way for a file.
     fs::create_dir_all(to.path().join("t/a/full")).unwrap();
     let report = restore(&snapshot, to.path(), in_place()).await.unwrap();
     assert_eq!(report.problems.count, 1, "{:?}", report.problems);
@@ -263,7 +264,7 @@ async fn names_whose_first_cannot_be_made_or_linked_to_get_the_content_all_the_s
     assert_eq!(fs::read(&b).unwrap(), b"shared");
     assert_eq!(fs::metadata(&b).unwrap().ino(), fs::metadata(&c).unwrap().ino());
     let names = fs::read_dir(to.path().join("t")).unwrap().count();
-    assert_eq!(names, 3, "temporary names are left");
+    assert_eq!(names, 3, "temporary files were left behind");
 }
 
 #[tokio::test]
@@ -302,7 +303,8 @@ async fn entries_that_only_claim_to_be_one_file_come_back_as_they_are() {
     assert!(!at("lost").exists() && !at("lost-too").exists());
 }
 
-/// Someone swaps what was made for links that lead out: nothing outside gets a further name.
+/// Another thread replaces restored entries with symlinks that point outside the target. No outside file may gain a
+/// hard link.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_name_is_given_to_what_the_restore_did_not_make() {
     let outside = tempfile::tempdir().unwrap();
@@ -359,16 +361,16 @@ async fn flags_come_back_behind_everything_else() {
         };
         more(item, inode, attributes)
     };
-    let fixed = IFlags::IMMUTABLE;
+    let immutable = IFlags::IMMUTABLE;
     let tree = dir([
         ("append", flagged(file("a"), 1, IFlags::APPEND, 1)),
-        ("immutable", flagged(file("b"), 2, fixed | IFlags::NODUMP, 1)),
-        ("dir", flagged(dir([("inner", file("c"))]), 3, fixed, 1)),
-        ("two-1", flagged(file("d"), 4, fixed, 2)),
-        ("two-2", flagged(file("d"), 4, fixed, 2)),
-        ("one-of-two", flagged(file("e"), 5, fixed, 2)),
-        ("large", flagged(file(noise(3, 9 << 20)), 6, fixed, 1)),
-        // Not for us to set: it says how a file system stores the file.
+        ("immutable", flagged(file("b"), 2, immutable | IFlags::NODUMP, 1)),
+        ("dir", flagged(dir([("inner", file("c"))]), 3, immutable, 1)),
+        ("two-1", flagged(file("d"), 4, immutable, 2)),
+        ("two-2", flagged(file("d"), 4, immutable, 2)),
+        ("one-of-two", flagged(file("e"), 5, immutable, 2)),
+        ("large", flagged(file(noise(3, 9 << 20)), 6, immutable, 1)),
+        // This flag describes how the file system stores the file, and must not be restored.
         (
             "other",
             flagged(file("f"), 7, IFlags::from_bits_retain(0x8000_0000), 1),
@@ -395,24 +397,24 @@ async fn flags_come_back_behind_everything_else() {
         "other",
     ];
     let found = names.map(flags);
-    // The directory could not be removed otherwise.
+    // Clear the flags, or the temporary directory could not be removed.
     for name in names {
         let file = fs::File::open(root.join(name)).unwrap();
         let _ = rustix::fs::ioctl_setflags(&file, IFlags::empty());
     }
     assert_same(&root, &tree);
     if report.attributes_left == 0 {
-        let nodump = fixed | IFlags::NODUMP;
+        let nodump = immutable | IFlags::NODUMP;
         assert_eq!(
             found,
             [
                 IFlags::APPEND,
                 nodump,
-                fixed,
-                fixed,
-                fixed,
-                fixed,
-                fixed,
+                immutable,
+                immutable,
+                immutable,
+                immutable,
+                immutable,
                 IFlags::empty()
             ]
         );
@@ -434,11 +436,11 @@ async fn blocks_of_zeros_of_sparse_files_are_holes() {
     let large: Vec<u8> = content.iter().copied().cycle().take(20 << 20).collect();
     let large = (sparse(&mut repo, &large), large);
     for (entry, content) in [(small, content), large] {
-        let (snapshot_of, _) = snapshot(&mut repo, &[("/f", file(&content))]).await;
-        let mut root = snapshot_of.root().clone();
+        let (base, _) = snapshot(&mut repo, &[("/f", file(&content))]).await;
+        let mut root = base.root().clone();
         root.sealed.trees[0].entry = entry;
         let to = tempfile::tempdir().unwrap();
-        whole(&snapshot_of.with_root(root), to.path()).await;
+        whole(&base.with_root(root), to.path()).await;
         let path = to.path().join("f");
         assert!(fs::read(&path).unwrap() == content);
         let stored = fs::metadata(&path).unwrap().blocks() * 512;
@@ -452,14 +454,14 @@ async fn blocks_of_zeros_of_sparse_files_are_holes() {
 
 #[tokio::test]
 async fn a_list_that_cannot_be_set_gives_nobody_more_than_it_said() {
-    // The group gets what the list gave it, not the most that anyone named in it got.
-    let list = &LIST[..LIST.len() - 1];
+    // The group gets the permissions of its own ACL entry, not those of the mask.
+    let acl = &LIST[..LIST.len() - 1];
     let tree = dir([(
         "file",
         with_xattrs(
             Item::File(0o660, b"x".to_vec()),
             1,
-            &[("system.posix_acl_access", list)],
+            &[("system.posix_acl_access", acl)],
         ),
     )]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
@@ -467,7 +469,7 @@ async fn a_list_that_cannot_be_set_gives_nobody_more_than_it_said() {
     let report = restore(&snapshot, to.path(), RestoreOptions::default())
         .await
         .unwrap();
-    // Not a list: the kernel refuses it, and that is said.
+    // The truncated ACL is invalid, so the kernel refuses it and the restore reports that.
     assert_eq!(report.problems.count, 1, "{:?}", report.problems);
     assert!(
         report.problems.listed[0]

@@ -1,4 +1,4 @@
-//! Invariant 10 from inside: a store and the kit, and nothing forged is believed.
+//! Unit tests of invariant 10: one store and the recovery kit are enough to restore, and forged objects are refused.
 
 use crate::{Recovery, RestoreOptions, restore, testing::*};
 use bytes::Bytes;
@@ -74,21 +74,21 @@ async fn recovery(store: &MemStore, kit: &RecoveryKit) -> Recovery {
 async fn store_and_kit_bring_everything_back() {
     let cluster = Cluster::new();
     let (_, store, _) = stored(&cluster).await;
-    let found = recovery(&store, &cluster.kit).await;
-    assert_eq!(found.refused(), []);
-    let snapshots = found.snapshots();
+    let repository = recovery(&store, &cluster.kit).await;
+    assert_eq!(repository.refused(), []);
+    let snapshots = repository.snapshots();
     assert_eq!(snapshots.len(), 1);
     assert_eq!(
         (snapshots[0].id, snapshots[0].files, snapshots[0].bytes),
         (ID, 1, 7)
     );
     let to = tempfile::tempdir().unwrap();
-    let snapshot = found.snapshot(ID).await.unwrap();
+    let snapshot = repository.snapshot(ID).await.unwrap();
     restore(&snapshot, to.path(), RestoreOptions::default())
         .await
         .unwrap();
     assert_same(&to.path().join("t"), &dir([("f", file("content"))]));
-    let error = found.snapshot(SnapshotId([9; 16])).await.err().unwrap();
+    let error = repository.snapshot(SnapshotId([9; 16])).await.err().unwrap();
     assert_eq!(error.kind(), ErrorKind::NotFound);
 }
 
@@ -100,9 +100,14 @@ async fn an_outage_at_any_read_is_not_called_damage() {
         store.go_away_after(reads);
         let to = tempfile::tempdir().unwrap();
         let attempt = async {
-            let found = Recovery::open(Arc::new(store.clone()), &cluster.kit).await?;
-            assert_eq!(found.refused(), []);
-            restore(&found.snapshot(ID).await?, to.path(), RestoreOptions::default()).await
+            let repository = Recovery::open(Arc::new(store.clone()), &cluster.kit).await?;
+            assert_eq!(repository.refused(), []);
+            restore(
+                &repository.snapshot(ID).await?,
+                to.path(),
+                RestoreOptions::default(),
+            )
+            .await
         };
         match attempt.await {
             Err(error) => assert_eq!(
@@ -113,7 +118,7 @@ async fn an_outage_at_any_read_is_not_called_damage() {
             Ok(_) => return assert_same(&to.path().join("t"), &dir([("f", file("content"))])),
         }
     }
-    panic!("it never restored");
+    panic!("the restore never succeeded");
 }
 
 #[tokio::test]
@@ -123,20 +128,20 @@ async fn forged_roots_are_refused_and_reported() {
     let name = ObjectName::root(&VAULT, &ID);
     let mut flipped = root.clone();
     *flipped.last_mut().unwrap() ^= 1;
-    // Signed by an agent, but made without the vault's key.
+    // Signed by an agent, but encoded without the vault's key.
     let stranger = VaultKeys::from_secrets(VAULT, [8; 32], [9; 32]);
     let opened = crate::open_root(&root, &repo.keys).unwrap();
     let without_key = opened.encode(&stranger, &repo.signer).unwrap();
-    // Genuine, but of another snapshot.
+    // Authentic, but the root of another snapshot.
     let mut other = opened.clone();
     other.clear.snapshot = SnapshotId([4; 16]);
     let renamed = other.encode(&repo.keys, &repo.signer).unwrap();
     for forged in [flipped, without_key, renamed, Vec::new(), vec![0; 300 << 10]] {
         store.damage(&name, forged.into());
-        let found = recovery(&store, &cluster.kit).await;
-        assert_eq!(found.snapshots(), []);
-        assert_eq!(found.refused().len(), 1);
-        let error = found.snapshot(ID).await.err().unwrap();
+        let repository = recovery(&store, &cluster.kit).await;
+        assert_eq!(repository.snapshots(), []);
+        assert_eq!(repository.refused().len(), 1);
+        let error = repository.snapshot(ID).await.err().unwrap();
         assert_ne!(error.kind(), ErrorKind::NotFound, "{error}");
         assert!(error.to_string().contains("was rejected"), "{error}");
     }
@@ -149,17 +154,17 @@ async fn forged_keys_are_refused_and_the_newest_genuine_one_is_used() {
     let (cluster, forger) = (Cluster::new(), Cluster::new());
     let (repo, store, _) = stored(&cluster).await;
     let wrong = VaultKeys::from_secrets(VAULT, [8; 32], [9; 32]);
-    // The forger seals to the right recipient, for anyone can.
+    // Anyone can encrypt to the correct recipient, including the forger.
     let header = SealedHeader {
         kind: SealedKind::VaultKeys,
         vault: VAULT,
         number: 2,
     };
-    let to = [cluster.kit.recovery_key.recipient()];
+    let recipients = [cluster.kit.recovery_key.recipient()];
     let forged = sealed::seal_and_sign(
         &wrong.encode(),
         &"web".parse().unwrap(),
-        &to,
+        &recipients,
         &forger.admin,
         header,
     )
@@ -168,24 +173,24 @@ async fn forged_keys_are_refused_and_the_newest_genuine_one_is_used() {
         .put(&ObjectName::key(&VAULT, 2), forged.into())
         .await
         .unwrap();
-    // The admin's own object of another vault, in this one's place.
-    let elsewhere = VaultId([8; 16]);
+    // An authentic key object of another vault, stored under this vault's name.
+    let other_vault = VaultId([8; 16]);
     let moved = cluster.key_object(
-        &VaultKeys::from_secrets(elsewhere, [8; 32], [9; 32]),
-        elsewhere,
+        &VaultKeys::from_secrets(other_vault, [8; 32], [9; 32]),
+        other_vault,
         3,
     );
     store.put(&ObjectName::key(&VAULT, 3), moved).await.unwrap();
-    let found = recovery(&store, &cluster.kit).await;
-    assert_eq!(found.refused().len(), 2, "{:?}", found.refused());
-    assert_eq!(found.snapshots().len(), 1);
+    let repository = recovery(&store, &cluster.kit).await;
+    assert_eq!(repository.refused().len(), 2, "{:?}", repository.refused());
+    assert_eq!(repository.snapshots().len(), 1);
 
-    // Only forged keys: no snapshot is believed.
+    // With only forged keys, no snapshot is accepted.
     store.damage(&ObjectName::key(&VAULT, 1), forger.key_object(&wrong, VAULT, 1));
-    let found = recovery(&store, &cluster.kit).await;
-    assert_eq!(found.snapshots(), []);
-    assert!(found.snapshot(ID).await.is_err());
-    // A foreign kit opens nothing.
+    let repository = recovery(&store, &cluster.kit).await;
+    assert_eq!(repository.snapshots(), []);
+    assert!(repository.snapshot(ID).await.is_err());
+    // Another cluster's kit opens nothing.
     store.damage(
         &ObjectName::key(&VAULT, 1),
         cluster.key_object(&repo.keys, VAULT, 1),
@@ -216,9 +221,7 @@ async fn what_differs_after_a_restore_is_found_by_reading_it_back() {
             )
             .unwrap();
         let target = std::fs::File::open(to.path()).unwrap();
-        let found = crate::read_back(&snapshot, target, Arc::default())
-            .await
-            .unwrap();
+        let found = crate::read_back(&snapshot, target, Arc::default()).await.unwrap();
         assert_eq!(found.count, u64::from(word.is_some()), "{found:?}");
         assert!(
             word.is_none_or(|word| found.listed[0].reason.contains(word)),

@@ -1,4 +1,4 @@
-//! Whom things belong to on another host, and the directories above them.
+//! Tests of file ownership on another host, and of the parent directories of a restored tree.
 
 use crate::{Owners, RestoreOptions, RestoreReport, Snapshot, restore, testing::*};
 use holdfast_repo::{Attributes, DirAbove, Root};
@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-/// user::rw-, user:61001:r--, group::---, mask::r--, other::---
+/// An encoded ACL: `user::rw-, user:61001:r--, group::---, mask::r--, other::---`.
 const LIST: &[u8] = b"\x02\0\0\0\
     \x01\0\x06\0\xff\xff\xff\xff\x02\0\x04\0\x49\xee\0\0\x04\0\0\0\xff\xff\xff\xff\
     \x10\0\x04\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
@@ -38,7 +38,7 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().mode() & 0o7777
 }
 
-/// What a restore did into a system with accounts of its own; nothing where this user cannot give files away.
+/// Restores into a root directory that has its own account files. Returns `None` if this process cannot change owners.
 async fn into_system(snapshot: &Snapshot, to: &Path, owners: Owners) -> Option<RestoreReport> {
     fs::create_dir_all(to.join("etc")).unwrap();
     fs::write(
@@ -58,13 +58,13 @@ async fn into_system(snapshot: &Snapshot, to: &Path, owners: Owners) -> Option<R
 
 #[tokio::test]
 async fn things_belong_to_the_accounts_of_their_owners_names() {
-    let listed = Attributes {
+    let with_acl = Attributes {
         xattrs: [(b"system.posix_acl_access".to_vec(), LIST.to_vec())].into(),
         ..Attributes::default()
     };
     let trees = [
         ("/home/diary", file("private")),
-        ("/home/letter", Item::More(Box::new(file("x")), 5, listed)),
+        ("/home/letter", Item::More(Box::new(file("x")), 5, with_acl)),
     ];
     let (plain, _) = snapshot(&mut Repo::new(), &trees).await;
     let snapshot = changed(&plain, |root| {
@@ -83,19 +83,22 @@ async fn things_belong_to_the_accounts_of_their_owners_names() {
     };
     assert_eq!(owner(to.path(), "diary"), (61002, 61005));
     assert_eq!(owner(to.path(), "letter").0, 61003);
-    // Whom a list names is the same anna.
-    let mut list = [0; 100];
+    // The ACL entry for anna is mapped to her new UID too.
+    let mut acl = [0; 100];
     let len = rustix::fs::getxattr(
         to.path().join("home/letter"),
         "system.posix_acl_access",
-        &mut list[..],
+        &mut acl[..],
     );
-    assert_eq!((len, list[16]), (Ok(LIST.len()), 0x4a));
-    let told: Vec<String> = report.owners_in_doubt.iter().map(ToString::to_string).collect();
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].contains("carl") && told[0].contains("61003"), "{told:?}");
+    assert_eq!((len, acl[16]), (Ok(LIST.len()), 0x4a));
+    let warnings: Vec<String> = report.owners_in_doubt.iter().map(ToString::to_string).collect();
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    assert!(
+        warnings[0].contains("carl") && warnings[0].contains("61003"),
+        "{warnings:?}"
+    );
 
-    // By their numbers, and nothing to tell.
+    // Restoring by numeric ID keeps the IDs and gives no warning.
     let to = tempfile::tempdir().unwrap();
     let report = into_system(&snapshot, to.path(), Owners::ByNumber).await.unwrap();
     assert_eq!(
@@ -128,10 +131,10 @@ async fn a_system_that_comes_back_with_its_accounts_keeps_its_numbers() {
 
 #[tokio::test]
 async fn directories_above_a_tree_are_made_as_they_were_and_left_as_they_are() {
-    let own = rustix::process::geteuid().as_raw();
-    let above = |mode: u32, time: &[u8]| DirAbove {
+    let uid = rustix::process::geteuid().as_raw();
+    let parent = |mode: u32, time: &[u8]| DirAbove {
         mode,
-        uid: own,
+        uid,
         gid: rustix::process::getegid().as_raw(),
         mtime: mtime(time),
         ..DirAbove::default()
@@ -144,8 +147,8 @@ async fn directories_above_a_tree_are_made_as_they_were_and_left_as_they_are() {
     let snapshot = changed(&plain, |root| {
         let trees = &mut root.sealed.trees;
         trees[0].entry.tree_attributes().above =
-            vec![above(0o700, b"/"), above(0o711, b"home"), above(0o500, b"ben")];
-        trees[1].entry.tree_attributes().above = vec![above(0o750, b"notes")];
+            vec![parent(0o700, b"/"), parent(0o711, b"home"), parent(0o500, b"ben")];
+        trees[1].entry.tree_attributes().above = vec![parent(0o750, b"notes")];
     });
     let to = tempfile::tempdir().unwrap();
     let (home, ben) = (to.path().join("home"), to.path().join("home/ben"));
@@ -162,7 +165,7 @@ async fn directories_above_a_tree_are_made_as_they_were_and_left_as_they_are() {
             path.display()
         );
     }
-    // What is there is the operator's.
+    // An existing parent directory keeps its mode.
     fs::set_permissions(&ben, fs::Permissions::from_mode(0o770)).unwrap();
     fs::remove_dir_all(ben.join("notes")).unwrap();
     restore(&snapshot, to.path(), in_place(&[])).await.unwrap();
@@ -194,7 +197,7 @@ async fn one_file_leaves_the_directories_on_its_way_as_they_are() {
         (mode(&anna), mode(&docs), mode(&docs.join("new"))),
         (0o700, 0o700, 0o711)
     );
-    // All of it was asked for.
+    // Restoring the whole tree also restores the modes of these directories.
     restore(&snapshot, to.path(), in_place(&[])).await.unwrap();
     assert_eq!((mode(&anna), mode(&docs)), (0o755, 0o755));
 }

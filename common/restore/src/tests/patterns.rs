@@ -1,4 +1,4 @@
-//! Paths by pattern.
+//! Tests of selecting the paths to restore with glob patterns.
 
 use crate::{RestoreError, RestoreOptions, restore, testing::*};
 use holdfast_core::{ErrorKind, HasKind};
@@ -66,7 +66,7 @@ async fn what_fits_comes_back_and_nothing_else() {
             &["/srv/t/db/**", "/e*"],
             &["etc/", "etc/z", "srv/", "srv/t/", "srv/t/db/", "srv/t/db/data"],
         ),
-        // A name that has a star in it is that name.
+        // A pattern also matches a name that contains a literal `*`.
         (&["/srv/t/star*"], &["srv/", "srv/t/", "srv/t/star*"]),
         (
             &["web/o*/c.log", "web/old"],

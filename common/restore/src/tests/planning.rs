@@ -1,4 +1,5 @@
-//! The plan says what the run does, and nothing that is there gives way before what comes is safe.
+//! Tests of restore plans: a dry run predicts the real restore, and existing data is replaced only after its
+//! replacement is complete.
 
 use crate::{
     Layout, RestoreOptions, RestoreReport, Snapshot,
@@ -29,7 +30,7 @@ fn deleting() -> RestoreOptions {
     }
 }
 
-/// A dry run and the run, whose plans must be the same.
+/// Performs a dry run and then the real restore, and asserts that their plans are equal.
 async fn both(snapshot: &Snapshot, to: &Path, options: RestoreOptions) -> RestoreReport {
     let dry = RestoreOptions {
         dry_run: true,
@@ -232,22 +233,24 @@ async fn stores_and_keys_are_neither_deleted_nor_set_back() {
     let tree = dir([("admin", dir([("context.toml", file("old"))]))]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
-    let own = [
+    let holdfast_files = [
         "t/admin/context.toml",
         "t/admin/sealing-key.txt",
         "t/new/store/holdfast-store.toml",
         "t/state/identity/agent.json",
     ];
-    own.iter().for_each(|path| write(to.path(), path, "now"));
+    holdfast_files
+        .iter()
+        .for_each(|path| write(to.path(), path, "now"));
     let report = both(&snapshot, to.path(), deleting()).await;
     assert_eq!(report.plan.unwrap().own.listed, ["/t/admin"]);
-    assert_eq!(own.map(|path| read(to.path(), path)), ["now"; 4]);
+    assert_eq!(holdfast_files.map(|path| read(to.path(), path)), ["now"; 4]);
     let named = RestoreOptions {
         paths: vec![b"/t/admin".to_vec()],
         ..in_place()
     };
     both(&snapshot, to.path(), named).await;
-    assert_eq!(read(to.path(), own[0]), "old");
+    assert_eq!(read(to.path(), holdfast_files[0]), "old");
 }
 
 #[tokio::test]
@@ -259,15 +262,15 @@ async fn attributes_that_are_right_are_not_set_again() {
     let tree = dir([("page", Item::More(Box::new(file("x")), 5, attributes))]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
-    let changed = || {
+    let ctime = || {
         fs::metadata(to.path().join("t/page"))
             .map(|stat| (stat.ctime(), stat.ctime_nsec()))
             .unwrap()
     };
     both(&snapshot, to.path(), in_place()).await;
-    let before = changed();
+    let before = ctime();
     both(&snapshot, to.path(), in_place()).await;
-    assert_eq!(before, changed());
+    assert_eq!(before, ctime());
     fs::set_permissions(
         to.path().join("t/page"),
         std::os::unix::fs::PermissionsExt::from_mode(0o600),
@@ -296,7 +299,7 @@ async fn what_is_written_after_the_plan_stays() {
                 write(&dir, path, "meanwhile");
                 fs::metadata(dir.join(path)).unwrap().modified().unwrap()
             };
-            // Files are dated by a clock that lags by some ticks.
+            // File timestamps come from a clock that lags by a few ticks.
             let later = modified() + std::time::Duration::from_millis(50);
             while modified() < later {}
             true

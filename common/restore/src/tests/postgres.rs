@@ -1,4 +1,5 @@
-//! Restores of PostgreSQL backups: what lies where, in which order, and over what.
+//! Tests of physical PostgreSQL restores: the resulting layout, the order of the steps, and which targets may be
+//! overwritten.
 
 use crate::{
     AllowedTargets, RestoreError, RestoreOptions, Snapshot,
@@ -17,7 +18,7 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-/// What a server wrote, without the zeros behind it.
+/// A real server's control file, without its zero padding.
 const CONTROL: &[u8] = include_bytes!("../../../sources/postgres/tests/golden/pg_control-15.bin");
 const SEGMENT: u64 = 4 << 20;
 
@@ -75,7 +76,7 @@ fn segment_name() -> String {
     )
 }
 
-/// The trees of a backup whose tablespace lay at `location`.
+/// The trees of a backup whose tablespace was at `location`.
 fn trees(manifest: &Value, location: &Path, content: &str) -> Trees {
     let private = |item: Item| match item {
         Item::Dir(_, items) => Item::Dir(0o700, items),
@@ -133,7 +134,7 @@ fn trees(manifest: &Value, location: &Path, content: &str) -> Trees {
     ]
 }
 
-/// A whole cluster, into an empty directory.
+/// A request to restore a whole cluster into an empty directory.
 fn request(dir: PathBuf) -> Request {
     Request {
         dir,
@@ -147,6 +148,7 @@ fn request(dir: PathBuf) -> Request {
     }
 }
 
+/// A backup with one tablespace, and a temporary directory to restore it in.
 struct World {
     _dir: tempfile::TempDir,
     dir: PathBuf,
@@ -159,14 +161,14 @@ impl World {
     async fn new() -> Self {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path().canonicalize().unwrap();
-        let own = dir.join("own");
-        let manifest = manifest(&own);
-        let (snapshot, _) = snapshot(&mut Repo::new(), &trees(&manifest, &own, "pages")).await;
+        let original_location = dir.join("own");
+        let manifest = manifest(&original_location);
+        let (snapshot, _) = snapshot(&mut Repo::new(), &trees(&manifest, &original_location, "pages")).await;
         let backup = Backup::find(&snapshot).await.unwrap().unwrap();
         Self {
             _dir: temporary,
             dir,
-            own,
+            own: original_location,
             snapshot,
             backup,
         }
@@ -205,12 +207,12 @@ impl World {
         self.to().join(path).symlink_metadata().is_ok()
     }
 
-    /// What a complete restore looks like, with its tablespace at that place.
+    /// Asserts that the restore is complete, with its tablespace in `tablespace`.
     fn assert_complete(&self, tablespace: &Path) {
         assert_eq!(self.read("global/pg_control"), control());
         assert_eq!(self.read("base/5/1259"), b"pages");
         assert_eq!(self.read("backup_label"), label().as_bytes());
-        // It must touch nothing of its origin's: neither its archives nor its subscriptions.
+        // The copy must not touch the original's archives or subscriptions.
         let settings = "# By ALTER SYSTEM\nwork_mem = '8MB'\narchive_mode = 'off'\nmax_logical_replication_workers = '0'\n\
                         holdfast.restored = 'on'\narchive_cleanup_command = ''\n";
         assert_eq!(self.read("postgresql.auto.conf"), settings.as_bytes());
@@ -229,8 +231,8 @@ impl World {
             ("global/pg_control", 0o600),
             ("backup_label", 0o600),
         ] {
-            let now = fs::metadata(self.to().join(path)).unwrap().mode() & 0o7777;
-            assert_eq!(now, mode, "{path}");
+            let actual = fs::metadata(self.to().join(path)).unwrap().mode() & 0o7777;
+            assert_eq!(actual, mode, "{path}");
         }
         for absent in [
             ".holdfast-restore",
@@ -245,116 +247,116 @@ impl World {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_put_together_at_its_own_and_at_other_places() {
-    let world = World::new().await;
-    let done = world.run(None, false).await.unwrap();
-    assert!(done.complete && done.plan.begin == Begin::Fresh && done.wal_aside.is_none());
-    assert_eq!(done.report.problems.listed, []);
-    world.assert_complete(&world.own);
+    let fixture = World::new().await;
+    let result = fixture.run(None, false).await.unwrap();
+    assert!(result.complete && result.plan.begin == Begin::Fresh && result.wal_aside.is_none());
+    assert_eq!(result.report.problems.listed, []);
+    fixture.assert_complete(&fixture.own);
 
-    // Both targets are taken now.
+    // Both targets are now occupied.
     assert!(matches!(
-        world.refused(None, false).await,
+        fixture.refused(None, false).await,
         PostgresError::NotEmpty { .. }
     ));
-    fs::remove_dir_all(world.to()).unwrap();
-    let taken = world.refused(None, false).await;
+    fs::remove_dir_all(fixture.to()).unwrap();
+    let error = fixture.refused(None, false).await;
     assert!(
-        matches!(taken, PostgresError::TablespaceNotEmpty { .. }),
-        "{taken}"
+        matches!(error, PostgresError::TablespaceNotEmpty { .. }),
+        "{error}"
     );
     assert!(
-        !world.to().exists(),
+        !fixture.to().exists(),
         "something was written before it was refused"
     );
-    assert!(world.run(Some("moved"), false).await.unwrap().complete);
-    world.assert_complete(&world.dir.join("moved"));
+    assert!(fixture.run(Some("moved"), false).await.unwrap().complete);
+    fixture.assert_complete(&fixture.dir.join("moved"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn targets_within_each_other_are_refused_before_anything_is_written() {
-    let world = World::new().await;
-    fs::create_dir(world.to()).unwrap();
-    symlink(world.to(), world.dir.join("link")).unwrap();
+    let fixture = World::new().await;
+    fs::create_dir(fixture.to()).unwrap();
+    symlink(fixture.to(), fixture.dir.join("link")).unwrap();
     for inside in ["pg/ts", "pg", "link/ts", ""] {
-        let refused = world.refused(Some(inside), false).await;
+        let refused = fixture.refused(Some(inside), false).await;
         assert_eq!(refused.kind(), ErrorKind::Invalid, "{inside}: {refused}");
     }
-    assert_eq!(fs::read_dir(world.to()).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(fixture.to()).unwrap().count(), 0);
 }
 
-/// What a restore leaves in the directory while it is not complete.
-fn note(world: &World, phase: &str) {
-    let id = world.backup.manifest.system_id.to_string();
-    let note = json!({"holdfast_postgres_restore": 1, "system_id": id, "phase": phase});
-    fs::write(world.to().join(".holdfast-restore"), note.to_string()).unwrap();
+/// Writes the marker of an unfinished restore.
+fn note(fixture: &World, phase: &str) {
+    let id = fixture.backup.manifest.system_id.to_string();
+    let marker = json!({"holdfast_postgres_restore": 1, "system_id": id, "phase": phase});
+    fs::write(fixture.to().join(".holdfast-restore"), marker.to_string()).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_restore_has_no_control_file_and_goes_on() {
-    let world = World::new().await;
+    let fixture = World::new().await;
     let cancelled = RestoreOptions {
         cancel: Arc::new(AtomicBool::new(true)),
         ..RestoreOptions::default()
     };
-    // While room is looked for, nothing is there yet.
-    let request = world.request(Some("moved"), false);
-    let outcome = restore(&world.snapshot, &world.backup, request, cancelled).await;
+    // A restore that is cancelled during the space check has written nothing.
+    let request = fixture.request(Some("moved"), false);
+    let outcome = restore(&fixture.snapshot, &fixture.backup, request, cancelled).await;
     assert!(matches!(outcome, Err(RestoreError::Interrupted)));
-    assert!(!world.has(".holdfast-restore"));
-    // What a kill in the middle leaves.
-    let tablespace = world.dir.join("moved/PG_15_202209061");
+    assert!(!fixture.has(".holdfast-restore"));
+    // Simulate the state after a kill in the middle of a restore.
+    let tablespace = fixture.dir.join("moved/PG_15_202209061");
     fs::create_dir_all(tablespace.join("5")).unwrap();
     fs::write(tablespace.join("5/16390"), "ro").unwrap();
     fs::write(tablespace.join("5/extra"), "of another backup").unwrap();
-    fs::create_dir_all(world.to().join("base/7")).unwrap();
-    fs::create_dir_all(world.to().join("pg_tblspc")).unwrap();
-    symlink(world.dir.join("moved"), world.to().join("pg_tblspc/16384")).unwrap();
-    note(&world, "place");
-    fs::create_dir_all(world.to().join("pg_wal")).unwrap();
-    fs::write(world.to().join("base/7/1259"), "of another backup").unwrap();
+    fs::create_dir_all(fixture.to().join("base/7")).unwrap();
+    fs::create_dir_all(fixture.to().join("pg_tblspc")).unwrap();
+    symlink(fixture.dir.join("moved"), fixture.to().join("pg_tblspc/16384")).unwrap();
+    note(&fixture, "place");
+    fs::create_dir_all(fixture.to().join("pg_wal")).unwrap();
+    fs::write(fixture.to().join("base/7/1259"), "of another backup").unwrap();
     fs::write(
-        world.to().join("pg_wal/000000010000000000000001"),
+        fixture.to().join("pg_wal/000000010000000000000001"),
         "of another backup",
     )
     .unwrap();
 
     assert!(matches!(
-        world.refused(Some("moved"), false).await,
+        fixture.refused(Some("moved"), false).await,
         PostgresError::NotEmpty { .. }
     ));
-    // Not over another tablespace than the one that it began with, unless that is empty.
-    let other = world.dir.join("other");
+    // Resuming with a different tablespace directory is refused unless that is empty.
+    let other = fixture.dir.join("other");
     fs::create_dir_all(&other).unwrap();
     fs::write(other.join("precious"), "precious").unwrap();
     assert!(matches!(
-        world.refused(Some("other"), true).await,
+        fixture.refused(Some("other"), true).await,
         PostgresError::TablespaceNotEmpty { .. }
     ));
-    let done = world.run(Some("moved"), true).await.unwrap();
-    assert!(done.complete && done.plan.begin == Begin::Resume && done.wal_aside.is_none());
-    world.assert_complete(&world.dir.join("moved"));
+    let result = fixture.run(Some("moved"), true).await.unwrap();
+    assert!(result.complete && result.plan.begin == Begin::Resume && result.wal_aside.is_none());
+    fixture.assert_complete(&fixture.dir.join("moved"));
     for gone in [
         "base/7",
         "pg_wal/000000010000000000000001",
         "pg_tblspc/16384/PG_15_202209061/5/extra",
     ] {
-        assert!(!world.has(gone), "{gone}");
+        assert!(!fixture.has(gone), "{gone}");
     }
     assert_eq!(fs::read(other.join("precious")).unwrap(), b"precious");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_state_of_the_same_cluster_is_replaced() {
-    let world = World::new().await;
-    assert!(world.run(None, false).await.unwrap().complete);
-    let to = world.to();
+    let fixture = World::new().await;
+    assert!(fixture.run(None, false).await.unwrap().complete);
+    let to = fixture.to();
     fs::write(to.join("base/5/1259"), "other").unwrap();
     fs::write(to.join("base/5/1259_vm"), "stale").unwrap();
     fs::write(to.join("standby.signal"), "").unwrap();
     fs::write(to.join("pg_wal/000000010000000000000042"), "newer").unwrap();
-    // Another version's directory in the same place is not the snapshot's.
-    fs::create_dir(world.own.join("PG_16_202307071")).unwrap();
-    fs::write(world.own.join("PG_15_202209061/5/77"), "stale").unwrap();
+    // Another version's directory in the same location does not belong to the snapshot, and is kept.
+    fs::create_dir(fixture.own.join("PG_16_202307071")).unwrap();
+    fs::write(fixture.own.join("PG_15_202209061/5/77"), "stale").unwrap();
 
     fs::write(
         to.join("postmaster.pid"),
@@ -362,17 +364,17 @@ async fn an_older_state_of_the_same_cluster_is_replaced() {
     )
     .unwrap();
     assert!(matches!(
-        world.refused(None, true).await,
+        fixture.refused(None, true).await,
         PostgresError::Running { .. }
     ));
-    assert!(world.has("global/pg_control"));
-    // No process has that number.
+    assert!(fixture.has("global/pg_control"));
+    // No process has this PID.
     fs::write(to.join("postmaster.pid"), "99999999\n").unwrap();
 
-    let done = world.run(None, true).await.unwrap();
-    assert!(done.complete && done.plan.begin == Begin::Replace);
-    world.assert_complete(&world.own);
-    let aside = done.wal_aside.unwrap();
+    let result = fixture.run(None, true).await.unwrap();
+    assert!(result.complete && result.plan.begin == Begin::Replace);
+    fixture.assert_complete(&fixture.own);
+    let aside = result.wal_aside.unwrap();
     assert_eq!(aside, to.join("pg_wal.before-restore-1"));
     assert_eq!(
         fs::read(aside.join("000000010000000000000042")).unwrap(),
@@ -383,44 +385,46 @@ async fn an_older_state_of_the_same_cluster_is_replaced() {
         "standby.signal",
         "pg_wal/000000010000000000000042",
     ] {
-        assert!(!world.has(gone), "{gone}");
+        assert!(!fixture.has(gone), "{gone}");
     }
-    assert!(world.own.join("PG_16_202307071").exists() && !world.own.join("PG_15_202209061/5/77").exists());
+    assert!(
+        fixture.own.join("PG_16_202307071").exists() && !fixture.own.join("PG_15_202209061/5/77").exists()
+    );
 
-    // Again: what was moved aside stays.
-    let again = world.run(None, true).await.unwrap();
+    // A second restore keeps the WAL that the first one moved aside.
+    let again = fixture.run(None, true).await.unwrap();
     assert_eq!(again.wal_aside.unwrap(), to.join("pg_wal.before-restore-2"));
-    assert!(world.has("pg_wal.before-restore-1/000000010000000000000042"));
-    world.assert_complete(&world.own);
+    assert!(fixture.has("pg_wal.before-restore-1/000000010000000000000042"));
+    fixture.assert_complete(&fixture.own);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_crash_between_the_first_steps_leaves_is_moved_aside_too() {
-    let world = World::new().await;
-    assert!(world.run(None, false).await.unwrap().complete);
-    let to = world.to();
+    let fixture = World::new().await;
+    assert!(fixture.run(None, false).await.unwrap().complete);
+    let to = fixture.to();
     rustix::fs::rename(
         to.join("global/pg_control"),
         to.join("global/pg_control.before-restore"),
     )
     .unwrap();
-    note(&world, "aside");
+    note(&fixture, "aside");
     fs::write(to.join("pg_wal/000000010000000000000042"), "newer").unwrap();
-    let done = world.run(None, true).await.unwrap();
-    assert!(done.complete && done.plan.begin == Begin::Resume);
-    assert!(world.has("pg_wal.before-restore-1/000000010000000000000042"));
-    assert!(!world.has("pg_wal/000000010000000000000042"));
-    world.assert_complete(&world.own);
+    let result = fixture.run(None, true).await.unwrap();
+    assert!(result.complete && result.plan.begin == Begin::Resume);
+    assert!(fixture.has("pg_wal.before-restore-1/000000010000000000000042"));
+    assert!(!fixture.has("pg_wal/000000010000000000000042"));
+    fixture.assert_complete(&fixture.own);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_directories_are_never_written_over() {
-    let world = World::new().await;
-    let to = world.to();
+    let fixture = World::new().await;
+    let to = fixture.to();
     fs::create_dir_all(to.join("global")).unwrap();
     fs::write(to.join("letters"), "precious").unwrap();
     assert!(matches!(
-        world.refused(None, true).await,
+        fixture.refused(None, true).await,
         PostgresError::Foreign { .. }
     ));
     let mut other = control();
@@ -429,17 +433,17 @@ async fn other_directories_are_never_written_over() {
     other[288..292].copy_from_slice(&sum.to_le_bytes());
     fs::write(to.join("global/pg_control"), &other).unwrap();
     assert!(matches!(
-        world.refused(None, true).await,
+        fixture.refused(None, true).await,
         PostgresError::OtherCluster { .. }
     ));
-    // One that cannot be read is nobody's either.
+    // A directory with an unreadable control file is refused too.
     fs::write(to.join("global/pg_control"), &control()[..8000]).unwrap();
-    assert!(world.run(None, true).await.is_err());
+    assert!(fixture.run(None, true).await.is_err());
     assert_eq!(fs::read(to.join("letters")).unwrap(), b"precious");
     assert!(!to.join(".holdfast-restore").exists() && !to.join("base").exists());
 }
 
-/// CRC-32C by its definition; the crate of that name is not this one's.
+/// A bitwise CRC-32C, because this crate does not depend on `crc32c`.
 fn crc32c_of(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0_u32, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| {
@@ -451,21 +455,21 @@ fn crc32c_of(bytes: &[u8]) -> u32 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_part_that_was_moved_and_linked_to_is_not_started_from() {
     let temporary = tempfile::tempdir().unwrap();
-    let own = temporary.path().join("own");
-    let manifest = manifest(&own);
+    let original_location = temporary.path().join("own");
+    let manifest = manifest(&original_location);
     for (link_to, name) in [("/srv/fast/16384", &b"base"[..]), ("/var/log/postgresql", b"log")] {
-        let mut trees = trees(&manifest, &own, "pages");
+        let mut trees = trees(&manifest, &original_location, "pages");
         if let Item::Dir(_, items) = &mut trees[0].1 {
             items.insert(name.to_vec(), link(link_to));
         }
         let (snapshot, _) = snapshot(&mut Repo::new(), &trees).await;
         let backup = Backup::find(&snapshot).await.unwrap().unwrap();
         let request = request(temporary.path().join("pg"));
-        let done = restore(&snapshot, &backup, request.clone(), RestoreOptions::default()).await;
+        let result = restore(&snapshot, &backup, request.clone(), RestoreOptions::default()).await;
         if name == b"log" {
-            assert!(done.unwrap().complete);
+            assert!(result.unwrap().complete);
         } else {
-            let refused = done.unwrap_err();
+            let refused = result.unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::Partial);
             assert!(refused.to_string().contains(link_to), "{refused}");
             assert!(!request.dir.exists());
@@ -476,67 +480,75 @@ async fn a_part_that_was_moved_and_linked_to_is_not_started_from() {
 #[tokio::test(flavor = "multi_thread")]
 async fn gaps_leave_no_cluster_that_starts() {
     let temporary = tempfile::tempdir().unwrap();
-    let own = temporary.path().join("own");
-    let manifest = manifest(&own);
-    let mut trees = trees(&manifest, &own, "pages");
+    let original_location = temporary.path().join("own");
+    let manifest = manifest(&original_location);
+    let mut trees = trees(&manifest, &original_location, "pages");
     if let Item::Dir(_, items) = &mut trees[0].1 {
         items.insert(b"lost".to_vec(), missing_file());
     }
     let (snapshot, _) = snapshot(&mut Repo::new(), &trees).await;
     let backup = Backup::find(&snapshot).await.unwrap().unwrap();
     let request = request(temporary.path().join("pg"));
-    let done = restore(&snapshot, &backup, request.clone(), RestoreOptions::default())
+    let result = restore(&snapshot, &backup, request.clone(), RestoreOptions::default())
         .await
         .unwrap();
-    assert!(!done.complete && done.report.problems.count == 1);
+    assert!(!result.complete && result.report.problems.count == 1);
     assert!(!request.dir.join("global/pg_control").exists() && !request.dir.join("backup_label").exists());
     assert!(request.dir.join(".holdfast-restore").exists());
 
-    // A cluster that works does not give way to it.
-    let mut world = World::new().await;
-    world.run(Some("x"), false).await.unwrap();
-    (world.snapshot, world.backup) = (snapshot, backup);
-    let refusal = world.run(Some("x"), true).await.unwrap_err().to_string();
+    // A working cluster is not replaced by the incomplete backup.
+    let mut fixture = World::new().await;
+    fixture.run(Some("x"), false).await.unwrap();
+    (fixture.snapshot, fixture.backup) = (snapshot, backup);
+    let refusal = fixture.run(Some("x"), true).await.unwrap_err().to_string();
     assert!(refusal.contains("is missing from the store"), "{refusal}");
-    assert!(world.has("global/pg_control"));
+    assert!(fixture.has("global/pg_control"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_tells_and_changes_nothing() {
-    let world = World::new().await;
+    let fixture = World::new().await;
     let dry = || RestoreOptions {
         dry_run: true,
         ..RestoreOptions::default()
     };
-    let request = world.request(Some("moved"), false);
-    let done = restore(&world.snapshot, &world.backup, request, dry())
+    let request = fixture.request(Some("moved"), false);
+    let result = restore(&fixture.snapshot, &fixture.backup, request, dry())
         .await
         .unwrap();
-    assert!(!done.complete && done.report.files == 7, "{:?}", done.report);
-    assert!(!world.to().exists() && !world.dir.join("moved").exists());
+    assert!(
+        !result.complete && result.report.files == 7,
+        "{:?}",
+        result.report
+    );
+    assert!(!fixture.to().exists() && !fixture.dir.join("moved").exists());
 
-    assert!(world.run(None, false).await.unwrap().complete);
-    fs::write(world.to().join("base/5/1259_vm"), "stale").unwrap();
-    let request = world.request(None, true);
-    let done = restore(&world.snapshot, &world.backup, request, dry())
+    assert!(fixture.run(None, false).await.unwrap().complete);
+    fs::write(fixture.to().join("base/5/1259_vm"), "stale").unwrap();
+    let request = fixture.request(None, true);
+    let result = restore(&fixture.snapshot, &fixture.backup, request, dry())
         .await
         .unwrap();
-    assert_eq!(done.plan.begin, Begin::Replace);
-    // Also the labels, which the server would have renamed meanwhile.
-    assert_eq!(done.report.removed, 3);
-    assert!(world.has("base/5/1259_vm") && world.has("global/pg_control") && !world.has(".holdfast-restore"));
+    assert_eq!(result.plan.begin, Begin::Replace);
+    // The count includes the label files, which a running server would have renamed.
+    assert_eq!(result.report.removed, 3);
+    assert!(
+        fixture.has("base/5/1259_vm")
+            && fixture.has("global/pg_control")
+            && !fixture.has(".holdfast-restore")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_snapshots_are_no_backups_and_broken_ones_are_refused() {
-    let own = Path::new("/own");
+    let original_location = Path::new("/own");
     let find = async |change: &dyn Fn(&mut Trees), manifest: &Value| {
-        let mut trees = trees(manifest, own, "pages");
+        let mut trees = trees(manifest, original_location, "pages");
         change(&mut trees);
         let (snapshot, _) = snapshot(&mut Repo::new(), &trees).await;
         Backup::find(&snapshot).await.map(|found| found.is_some())
     };
-    let good = manifest(own);
+    let good = manifest(original_location);
     assert!(find(&|_| {}, &good).await.unwrap());
     assert!(!find(&|_| {}, &json!({"anything": 1})).await.unwrap());
     assert!(!find(&|trees| drop(trees.remove(2)), &good).await.unwrap());
@@ -569,18 +581,24 @@ async fn other_snapshots_are_no_backups_and_broken_ones_are_refused() {
 
 #[tokio::test]
 async fn nothing_is_written_where_a_host_does_not_allow_it() {
-    let world = World::new().await;
+    let fixture = World::new().await;
     let attempt = async |mapped: Option<&str>, dirs: &[&str]| {
-        let dirs: Vec<PathBuf> = dirs.iter().map(|dir| world.dir.join(dir)).collect();
+        let dirs: Vec<PathBuf> = dirs.iter().map(|dir| fixture.dir.join(dir)).collect();
         let request = Request {
             allowed: Some(AllowedTargets::new(&dirs)),
-            ..world.request(mapped, false)
+            ..fixture.request(mapped, false)
         };
-        restore(&world.snapshot, &world.backup, request, RestoreOptions::default()).await
+        restore(
+            &fixture.snapshot,
+            &fixture.backup,
+            request,
+            RestoreOptions::default(),
+        )
+        .await
     };
-    // Its own place counts as well as one that was chosen, and so do links.
-    symlink(world.dir.join("elsewhere"), world.dir.join("link")).unwrap();
-    fs::create_dir(world.dir.join("elsewhere")).unwrap();
+    // Original tablespace locations are checked as well as mapped ones, and symlinks are resolved.
+    symlink(fixture.dir.join("elsewhere"), fixture.dir.join("link")).unwrap();
+    fs::create_dir(fixture.dir.join("elsewhere")).unwrap();
     for (mapped, dirs, named) in [
         (None, &["pg"][..], "tablespace x"),
         (Some("moved"), &["pg"], "tablespace x"),
@@ -591,7 +609,7 @@ async fn nothing_is_written_where_a_host_does_not_allow_it() {
         let error = attempt(mapped, dirs).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Denied, "{mapped:?} {dirs:?}: {error}");
         assert!(error.to_string().contains(named), "{error}");
-        assert!(!world.to().exists() && !world.own.exists() && !world.dir.join("moved").exists());
+        assert!(!fixture.to().exists() && !fixture.own.exists() && !fixture.dir.join("moved").exists());
     }
     assert!(attempt(Some("moved"), &["pg", "moved"]).await.unwrap().complete);
 }

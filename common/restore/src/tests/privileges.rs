@@ -1,10 +1,11 @@
-//! What gives rights on a host comes back from its own snapshots, and from those of others only where that is wanted.
+//! Tests that an unprivileged restore omits devices, set-ID bits and capabilities, and that a normal restore includes
+//! them.
 
 use crate::{RestoreOptions, restore, testing::*};
 use holdfast_repo::{Attributes, EntryKind};
 use std::{fs, os::unix::fs::MetadataExt as _};
 
-/// cap_net_raw+ep, in version 2.
+/// The encoded capability `cap_net_raw+ep`, in format version 2.
 const CAP_NET_RAW: &[u8] = b"\x01\0\0\x02\0\x20\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
 #[tokio::test]
@@ -46,11 +47,11 @@ async fn rights_are_left_out_and_named() {
     };
     let report = restore(&snapshot, to.path(), options).await.unwrap();
     assert_eq!(report.problems.count, 0, "{:?}", report.problems);
-    let left = report.privileges_left;
-    let named: Vec<String> = left
+    let omitted = report.privileges_left;
+    let lines: Vec<String> = omitted
         .listed
         .iter()
-        .map(|left| format!("{} {}", String::from_utf8_lossy(&left.path), left.reason))
+        .map(|omitted| format!("{} {}", String::from_utf8_lossy(&omitted.path), omitted.reason))
         .collect();
     let expected = [
         "/t/disk device, skipped",
@@ -59,7 +60,7 @@ async fn rights_are_left_out_and_named() {
         "/t/sudo set-user-id",
         "/t/wall set-group-id",
     ];
-    assert_eq!((left.count, &named[..]), (5, &expected.map(str::to_owned)[..]));
+    assert_eq!((omitted.count, &lines[..]), (5, &expected.map(str::to_owned)[..]));
     assert!(!at("disk").exists() && !at("null").exists());
     assert_eq!(
         [mode("sudo"), mode("wall"), mode("ping"), mode("plain")],
@@ -71,9 +72,13 @@ async fn rights_are_left_out_and_named() {
         rustix::fs::getxattr(at("ping"), "user.kept", &mut value).unwrap(),
         1
     );
-    assert_eq!(mode("") & 0o2000, 0o2000, "of a directory it gives no rights");
+    assert_eq!(
+        mode("") & 0o2000,
+        0o2000,
+        "set-group-ID on a directory grants no privileges, so it is kept"
+    );
 
-    // With them, over what came without.
+    // A normal in-place restore adds the omitted privileges.
     let options = RestoreOptions {
         in_place: true,
         ..RestoreOptions::default()

@@ -1,4 +1,4 @@
-//! Looking into a snapshot.
+//! Tests of looking up, listing, reading and walking the entries of a snapshot.
 
 use crate::{Snapshot, testing::*};
 use holdfast_core::{ErrorKind, HasKind};
@@ -120,14 +120,14 @@ async fn files_are_read_whole() {
 #[tokio::test]
 async fn everything_is_walked_in_order() {
     let snapshot = sample().await;
-    let walk = |path: &'static str, most: usize| {
+    let walk = |path: &'static str, limit: usize| {
         let snapshot = snapshot.clone();
         async move {
             let seen = Arc::new(Mutex::new(Vec::new()));
-            let into = Arc::clone(&seen);
+            let sink = Arc::clone(&seen);
             let visit = move |found: crate::TreeEntry| {
-                into.lock().push(crate::shown(&found.path));
-                if into.lock().len() == most {
+                sink.lock().push(crate::shown(&found.path));
+                if sink.lock().len() == limit {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())

@@ -1,4 +1,4 @@
-//! Reading streams from a store directory: overlaps, gaps, limits, and a missing or damaged tail.
+//! Tests of reading streams from a store directory: overlaps, gaps, limits, and a missing or damaged tail.
 
 use super::offline::Cluster;
 use crate::{
@@ -119,7 +119,7 @@ impl Fixture {
     }
 }
 
-/// The bytes up to the end or the first error.
+/// Reads the bytes up to the end or the first error.
 async fn drain(records: &mut StreamRecords) -> (Vec<u8>, Option<StreamError>) {
     let mut bytes = Vec::new();
     loop {

@@ -1,4 +1,4 @@
-//! Blobs over gRPC, from a peer that answers in pieces, breaks off, or lies.
+//! Tests of fetching blobs over gRPC from a mock controller that answers in pieces, stops early or sends wrong data.
 
 use crate::{BlobSource, GrpcSource, RestoreOptions, Snapshot, restore, testing::*};
 use bytes::Bytes;
@@ -18,20 +18,20 @@ use tonic::{Request, Response, Status, Streaming, service::interceptor::Intercep
 
 type Answers = Pin<Box<dyn futures::Stream<Item = Result<v1::FetchResponse, Status>> + Send>>;
 
-/// Blobs by id in the order in which they are tried, and what is wrong with the peer.
+/// A mock controller. It holds the copies of each blob in the order in which they are tried, and the faults to inject.
 #[derive(Default)]
 struct Peer {
     blobs: HashMap<ChunkId, Vec<(PackId, Bytes)>>,
     calls: AtomicU32,
-    /// The first calls fail like this.
+    /// The number of initial calls that fail as unavailable.
     away: u32,
     breaks_off: bool,
     one_too_many: bool,
     ignores_avoid: bool,
-    /// The store that it serves: who reads that itself is told places.
+    /// The controller's store. A client that reads it directly receives locations instead of blobs.
     store: Option<holdfast_store::DirStore>,
     places: HashMap<ChunkId, v1::FetchedBlob>,
-    /// Blobs that went over the wire.
+    /// The number of blobs that were sent over the wire.
     sent: AtomicU32,
 }
 
@@ -51,11 +51,11 @@ impl server::DataService for Peer {
             .chunks(32)
             .map(|id| {
                 let id = &ChunkId::try_from(id).unwrap();
-                let here = self.store.as_ref().map(|store| store.id().as_bytes().to_vec());
-                if here.is_some_and(|here| here == request.read_here)
-                    && let Some(place) = self.places.get(id)
+                let store_id = self.store.as_ref().map(|store| store.id().as_bytes().to_vec());
+                if store_id.is_some_and(|store_id| store_id == request.read_here)
+                    && let Some(location) = self.places.get(id)
                 {
-                    return place.clone();
+                    return location.clone();
                 }
                 self.sent.fetch_add(1, Ordering::SeqCst);
                 let id = &id.as_bytes()[..];
@@ -180,20 +180,20 @@ impl Peer {
             let directory = holdfast_repo::PackDirectory::verify(bytes, *pack, VAULT).unwrap();
             for entry in directory.entries {
                 let blob = Bytes::copy_from_slice(&bytes[entry.offset as usize..][..entry.len as usize]);
-                let place = v1::FetchedBlob {
+                let location = v1::FetchedBlob {
                     pack: Bytes::copy_from_slice(pack.as_bytes()),
                     offset: entry.offset,
                     len: entry.len,
                     ..Default::default()
                 };
-                peer.places.insert(entry.id, place);
+                peer.places.insert(entry.id, location);
                 peer.blobs.entry(entry.id).or_default().push((*pack, blob));
             }
         }
         peer
     }
 
-    /// A source that is connected to this peer, without TLS, which is not what is tested here.
+    /// Starts the server and connects a source to it. TLS is not under test, so it is not used.
     async fn serve(self) -> (Arc<Self>, GrpcSource) {
         let peer = Arc::new(self);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -323,10 +323,10 @@ async fn answers_that_do_not_fit_are_errors() {
         source.fetch(&ids[..10]).await.unwrap_err().kind(),
         ErrorKind::Unavailable
     );
-    assert!(peer.calls.load(Ordering::SeqCst) > 1, "it is tried again");
+    assert!(peer.calls.load(Ordering::SeqCst) > 1, "the fetch was not retried");
 }
 
-/// A peer whose store lies in `dir`, and what it tells of that.
+/// Creates a peer whose store is in `dir`, and the description of that store for clients.
 async fn with_store(repo: &Repo, dir: &std::path::Path) -> (Peer, v1::LocalStore) {
     let id = holdfast_core::StoreId([7; 16]);
     let store = holdfast_store::DirStore::create(dir, id).unwrap();
@@ -334,7 +334,7 @@ async fn with_store(repo: &Repo, dir: &std::path::Path) -> (Peer, v1::LocalStore
         let name = holdfast_store::ObjectName::pack(pack);
         store.put(&name, Bytes::from(bytes.clone())).await.unwrap();
     }
-    let told = v1::LocalStore {
+    let local_store = v1::LocalStore {
         id: Bytes::copy_from_slice(id.as_bytes()),
         directory: dir.to_str().unwrap().to_owned(),
     };
@@ -342,7 +342,7 @@ async fn with_store(repo: &Repo, dir: &std::path::Path) -> (Peer, v1::LocalStore
         store: Some(store),
         ..Peer::of(repo)
     };
-    (peer, told)
+    (peer, local_store)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -351,9 +351,9 @@ async fn a_store_on_this_host_is_read_directly_and_what_is_damaged_there_comes_o
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
     for damaged in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let (peer, told) = with_store(&repo, &dir.path().join("store")).await;
+        let (peer, local_store) = with_store(&repo, &dir.path().join("store")).await;
         if damaged {
-            // One pack is gone, a header in another one is damaged, a third one's content.
+            // Delete one pack, and damage a header in a second one and content in a third.
             let packs = peer.store.as_ref().unwrap().path().join("packs");
             let mut files = files_below(&packs);
             files.sort_by_key(|file| std::fs::metadata(file).unwrap().len());
@@ -365,7 +365,7 @@ async fn a_store_on_this_host_is_read_directly_and_what_is_damaged_there_comes_o
             }
         }
         let (peer, source) = peer.serve().await;
-        let source = source.reading(Some(&told));
+        let source = source.reading(Some(&local_store));
         let snapshot = Snapshot::open(&root, Arc::new(source), Arc::clone(&repo.keys)).unwrap();
         let to = tempfile::tempdir().unwrap();
         let report = restore(&snapshot, to.path(), RestoreOptions::default())
@@ -382,10 +382,10 @@ async fn another_store_in_that_place_is_not_read() {
     let mut repo = Repo::new();
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
     let dir = tempfile::tempdir().unwrap();
-    let (peer, mut told) = with_store(&repo, &dir.path().join("store")).await;
-    told.id = Bytes::from_static(&[8; 16]);
+    let (peer, mut local_store) = with_store(&repo, &dir.path().join("store")).await;
+    local_store.id = Bytes::from_static(&[8; 16]);
     let (peer, source) = peer.serve().await;
-    let source = source.reading(Some(&told));
+    let source = source.reading(Some(&local_store));
     let snapshot = Snapshot::open(&root, Arc::new(source), Arc::clone(&repo.keys)).unwrap();
     let to = tempfile::tempdir().unwrap();
     restore(&snapshot, to.path(), RestoreOptions::default())

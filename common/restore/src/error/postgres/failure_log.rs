@@ -1,26 +1,26 @@
-//! The line of a server's log that says why it ended, in a form that may leave its host.
+//! Extracts the reason why a server exited from its log, redacted so that it may leave the host.
 
-/// How a server says what ends it.
+/// The severities of the messages with which a server exits.
 const FINAL: [&str; 2] = ["FATAL: ", "PANIC: "];
-/// Longest of such lines that is told; those of servers are shorter.
+/// Maximum length of a reported message. Genuine server messages are shorter.
 const WORDS_MAX: usize = 200;
 
-/// With what a server ended, as far as it holds nothing of its own: what stands in quotes may be a path, a name or a value.
+/// The last fatal message in a log. Quoted text is removed, because it may be a path, a name or a value.
 pub(super) fn last_words(log: &str) -> Option<String> {
     let last = log.lines().rev().find_map(|line| {
-        let at = FINAL.iter().find_map(|word| line.find(word))?;
+        let at = FINAL.iter().find_map(|severity| line.find(severity))?;
         line.get(at..)
     })?;
-    // Other languages have other quotes.
+    // Reject non-ASCII text, because other languages use other quotation marks.
     if !last.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
         return None;
     }
-    let words = match (last.find('"'), last.rfind('"')) {
+    let redacted = match (last.find('"'), last.rfind('"')) {
         (Some(first), Some(end)) if first < end => format!("{}…{}", &last[..first], &last[end + 1..]),
         (Some(first), _) => format!("{}…", &last[..first]),
         _ => last.to_owned(),
     };
-    (words.len() <= WORDS_MAX).then_some(words)
+    (redacted.len() <= WORDS_MAX).then_some(redacted)
 }
 
 #[cfg(test)]
@@ -29,13 +29,13 @@ mod tests {
 
     #[test]
     fn a_servers_last_words_are_told_without_what_is_its_own() {
-        let told = |line: &str| {
-            let said = format!(
+        let extract = |line: &str| {
+            let log = format!(
                 "LOG:  starting\n2026-12-17 22:00 UTC [7] {line}\nLOG:  database system is shut down\n"
             );
-            last_words(&said)
+            last_words(&log)
         };
-        for (line, words) in [
+        for (line, expected) in [
             (
                 "FATAL:  could not access file \"a\": No such file",
                 "FATAL:  could not access file …: No such file",
@@ -50,7 +50,7 @@ mod tests {
                 "PANIC:  could not locate a valid checkpoint record",
             ),
         ] {
-            assert_eq!(told(line).as_deref(), Some(words));
+            assert_eq!(extract(line).as_deref(), Some(expected));
         }
         for line in [
             "FATAL:  Datei »geheim« fehlt",
@@ -58,7 +58,7 @@ mod tests {
             "HINT:  \"x\"",
             &format!("FATAL: {}", "x".repeat(300)),
         ] {
-            assert_eq!(told(line), None, "{line}");
+            assert_eq!(extract(line), None, "{line}");
         }
     }
 }

@@ -1,6 +1,5 @@
 //! The directories in which distributions install the programs of PostgreSQL.
 
-
 /// Where Debian, Red Hat, SUSE, Alpine and a build from source put the programs.
 pub(crate) fn packaged(major: u32) -> [String; 5] {
     [

@@ -3,30 +3,30 @@
 use crate::shown;
 use std::{os::unix::ffi::OsStrExt as _, path::PathBuf};
 
-/// A file system without enough room.
+/// A file system without enough free space.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lack {
-    /// What would come to it.
+    /// The target directories on this file system.
     pub dirs: Vec<PathBuf>,
-    /// Bytes that are needed.
+    /// The number of bytes needed.
     pub needs: u64,
-    /// Bytes that are free.
+    /// The number of bytes free.
     pub free: u64,
 }
 
-/// In words, for people.
-pub(crate) fn told(lacks: &[Lack]) -> String {
-    let each = lacks.iter().map(|lack| {
-        let dirs: Vec<String> = lack
+/// Formats the shortfalls for an error message.
+pub(crate) fn told(shortfalls: &[Lack]) -> String {
+    let each = shortfalls.iter().map(|shortfall| {
+        let dirs: Vec<String> = shortfall
             .dirs
             .iter()
             .map(|dir| shown(dir.as_os_str().as_bytes()))
             .collect();
         format!(
             "{} MiB are needed in {}, but only {} MiB are free",
-            lack.needs.div_ceil(1 << 20),
+            shortfall.needs.div_ceil(1 << 20),
             dirs.join(" and "),
-            lack.free >> 20
+            shortfall.free >> 20
         )
     });
     each.collect::<Vec<_>>().join("; ")

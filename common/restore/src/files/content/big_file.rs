@@ -1,4 +1,4 @@
-//! A file that several workers fill.
+//! A large file that several workers write in parallel.
 
 use super::{direct::Writing, rewrite::Earlier, sparse::data_ranges};
 use crate::{
@@ -18,20 +18,21 @@ use std::{
     },
 };
 
-/// The last one to let go of it completes it, or removes it unless every byte was written. A large one that
-/// was interrupted in place stays as far as it came, and so does one that is written over.
+/// A file that is being written in regions. When the last reference is dropped, the file is committed if every byte was
+/// written, and removed otherwise. Two kinds of incomplete file are kept: a large file of an interrupted in-place
+/// restore, and a file that is overwritten in place.
 pub(crate) struct BigFile {
     pub(super) file: OwnedFd,
     pub(super) dir: Arc<Dir>,
     pub(super) name: Vec<u8>,
     pub(super) earlier: Earlier,
-    /// Whether a file that is rewritten was changed.
+    /// Whether overwriting of the existing file has started.
     pub(super) begun: Mutex<bool>,
     writing: Writing,
     temporary: Option<Vec<u8>>,
     attributes: Attributes,
     size: u64,
-    /// Blocks of zeros are left out: the file was made as long as it will be, and reads as zeros already.
+    /// Whether blocks of zeros are skipped. The file was extended to its final size, so it already reads as zeros.
     leaves_zeros_out: bool,
     written: AtomicU64,
     failed: AtomicBool,
@@ -42,30 +43,30 @@ impl BigFile {
         dir: &Arc<Dir>,
         entry: &Entry,
         file: OwnedFd,
-        temporary: Option<Vec<u8>>,
-        earlier: Earlier,
+        temporary_name: Option<Vec<u8>>,
+        reusable: Earlier,
     ) -> Self {
         let attributes = Attributes::from(entry);
         attributes.prepare(file.as_fd());
-        let is_fresh = earlier.itself.is_none();
-        let leaves_zeros_out = entry.is_sparse && is_fresh;
+        let is_fresh = reusable.itself.is_none();
+        let skips_zeros = entry.is_sparse && is_fresh;
         Self {
-            writing: Writing::new(file.as_fd(), is_fresh && !leaves_zeros_out, entry.size()),
+            writing: Writing::new(file.as_fd(), is_fresh && !skips_zeros, entry.size()),
             file,
             dir: Arc::clone(dir),
             name: entry.name.clone(),
-            earlier,
+            earlier: reusable,
             begun: Mutex::new(false),
-            temporary,
+            temporary: temporary_name,
             attributes,
             size: entry.size(),
-            leaves_zeros_out,
+            leaves_zeros_out: skips_zeros,
             written: AtomicU64::new(0),
             failed: AtomicBool::new(false),
         }
     }
 
-    /// Makes a new file as long as it will be; one that cannot be is removed when it is let go.
+    /// Extends a new file to its final size. If that fails, the file is removed on drop.
     pub(super) fn sized(self) -> Result<Arc<Self>> {
         if let Err(errno) = rustix::fs::ftruncate(&self.file, self.size) {
             self.failed.store(true, Relaxed);
@@ -74,7 +75,7 @@ impl BigFile {
         Ok(Arc::new(self))
     }
 
-    /// Whether it has another name until it is whole.
+    /// Whether the file has a temporary name until it is complete.
     pub(super) fn is_beside(&self) -> bool {
         self.temporary.is_some()
     }
@@ -83,7 +84,7 @@ impl BigFile {
         self.failed.load(Relaxed)
     }
 
-    /// Writes content at its place. Regions do not overlap.
+    /// Writes content at `offset`. Regions do not overlap.
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         if self.leaves_zeros_out {
             for range in data_ranges(offset, bytes) {
@@ -96,7 +97,7 @@ impl BigFile {
         Ok(())
     }
 
-    /// Writes a piece from memory that is aligned, as [`super::direct::Staging`] gathers them.
+    /// Writes an aligned buffer that [`super::direct::Staging`] has collected.
     pub(super) fn write_staged(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         self.writing
             .write_aligned(self.file.as_fd(), offset, bytes)
@@ -105,7 +106,7 @@ impl BigFile {
         Ok(())
     }
 
-    /// Whether content should be gathered for [`Self::write_staged`].
+    /// Whether content should be collected for [`Self::write_staged`].
     pub(super) fn is_direct(&self) -> bool {
         self.writing.is_direct()
     }
@@ -117,26 +118,26 @@ impl BigFile {
     }
 
     fn count(&self, bytes: usize) {
-        let all = bytes as u64;
-        self.written.fetch_add(all, AcqRel);
-        self.dir.target.counts.bytes.fetch_add(all, Relaxed);
-        self.dir.target.progress.add_bytes(all);
+        let len = bytes as u64;
+        self.written.fetch_add(len, AcqRel);
+        self.dir.target.counts.bytes.fetch_add(len, Relaxed);
+        self.dir.target.progress.add_bytes(len);
     }
 
-    /// Leaves a hole: the file was made as long as it will be, and nothing was written there.
+    /// Counts a range as done without writing it. The file already has its final size.
     pub(crate) fn skip(&self, len: u64) {
         self.written.fetch_add(len, AcqRel);
         self.dir.target.counts.bytes.fetch_add(len, Relaxed);
         self.dir.target.progress.add_bytes(len);
     }
 
-    /// Notes why it cannot be completed, once; gives the error back when the restore cannot go on.
+    /// Records why the file cannot be completed, at most once. Returns the error if the restore cannot continue.
     pub(crate) fn fail(&self, error: RestoreError) -> Result<()> {
         if self.is_beside() && error.kind() == ErrorKind::NoSpace {
-            // No hidden file keeps the disk full.
+            // Do not let a hidden temporary file keep the disk full.
             self.failed.store(true, Relaxed);
         }
-        // What ends the whole restore says nothing against this file: it may go on another time.
+        // An error that aborts the entire restore does not mark this file as failed, so it can be resumed later.
         if error.is_local() && self.failed.swap(true, AcqRel) {
             return Ok(());
         }
@@ -145,12 +146,12 @@ impl BigFile {
 
     fn complete(&self) -> Result<()> {
         if let Some(existing) = self.earlier.itself.as_ref().filter(|_| !self.is_beside()) {
-            let begun = *self.begun.lock();
-            if !begun && existing.has(&self.attributes, &self.dir.target) {
+            let is_modified = *self.begun.lock();
+            if !is_modified && existing.has(&self.attributes, &self.dir.target) {
                 return Ok(());
             }
-            if begun {
-                // Times last, and on disk after what they stand for.
+            if is_modified {
+                // Sync the content first, so that the final modification time never reaches the disk before it.
                 rustix::fs::fdatasync(&self.file)
                     .map_err(|errno| self.dir.failed("sync", &self.name, errno))?;
             }
@@ -168,10 +169,11 @@ impl BigFile {
         )
     }
 
-    /// What becomes of a file that is not whole.
+    /// Keeps or removes an incomplete file.
     fn give_up(&self) {
         let shown = shown(&self.dir.path.path_of(&self.name));
-        // With what was there before, or resumable: another restore in place finds what is right in it.
+        // Keep a file that was overwritten in place or is resumable. The next in-place restore reuses its correct
+        // segments.
         let resumable =
             self.dir.target.rewrite && !(self.has_failed() || self.dir.target.is_cluster && self.is_beside());
         if (self.is_rewritten() && !self.is_beside()) || (resumable && self.size > REWRITE_MIN) {

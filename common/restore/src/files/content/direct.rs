@@ -1,8 +1,10 @@
-//! Large files are written past the page cache: a restore is far larger than what would be read again soon, the copy
-//! into the cache costs as much as all decompression, and what other programs on the host have cached stays there.
+//! Writes large files with direct I/O, bypassing the page cache.
 //!
-//! Only where that is known to be as good as the usual way, in large aligned pieces. Everything else, and what a file
-//! system refuses, goes through the cache as ever; the kernel keeps the two ways coherent.
+//! A restore writes far more than will soon be read again, copying into the cache costs as much as all decompression,
+//! and the data that other programs have cached should stay there.
+//!
+//! Direct I/O is used only for large aligned writes, on file systems where it is known to perform as well as buffered
+//! I/O. All other writes, and those that the file system rejects, are buffered. The kernel keeps both kinds coherent.
 
 use super::big_file::BigFile;
 use crate::{
@@ -19,26 +21,26 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// Addresses, offsets and lengths that every disk takes.
+/// An alignment of addresses, offsets and lengths that every disk accepts.
 const ALIGNMENT: usize = 4096;
-/// Bytes of one write: beyond it a disk gets no faster, and each worker holds as much.
+/// The size of one direct write. Larger writes are no faster, and each worker has a buffer of this size.
 const PIECE: usize = 1024 * 1024;
-/// Smaller files do not pay for waiting for the disk.
+/// For smaller files, waiting for the disk costs more than direct I/O saves.
 const DIRECT_MIN: u64 = 8 * 1024 * 1024;
 
-/// How a file is written.
+/// Writes to a file, switching its descriptor between direct and buffered I/O.
 pub(super) struct Writing {
     wanted: AtomicBool,
-    /// Whether the open file is in that mode. Who holds this for writing may change it.
+    /// Whether `O_DIRECT` is currently set. Changing it requires the write lock.
     direct: RwLock<bool>,
 }
 
 impl Writing {
-    /// Of an open file; `is_dense` says that all of it will be written, once.
+    /// Creates a writer for an open file. `is_dense` means that every byte will be written exactly once.
     pub(super) fn new(file: BorrowedFd<'_>, is_dense: bool, size: u64) -> Self {
-        let is_good = || matches!(file_system(file), Some(magic::EXT | magic::XFS));
+        let is_suitable_fs = || matches!(file_system(file), Some(magic::EXT | magic::XFS));
         Self {
-            wanted: AtomicBool::new(is_dense && size >= DIRECT_MIN && is_good()),
+            wanted: AtomicBool::new(is_dense && size >= DIRECT_MIN && is_suitable_fs()),
             direct: RwLock::new(false),
         }
     }
@@ -47,8 +49,8 @@ impl Writing {
         self.wanted.load(Relaxed)
     }
 
-    /// Through the page cache. One at a time: the kernel lets only one into a file, and the others would spin
-    /// meanwhile.
+    /// Writes through the page cache, one thread at a time. The kernel admits only one buffered writer per file, and
+    /// the others would spin.
     pub(super) fn write(&self, file: BorrowedFd<'_>, offset: u64, bytes: &[u8]) -> rustix::io::Result<()> {
         let mut direct = self.direct.write();
         if *direct {
@@ -58,7 +60,7 @@ impl Writing {
         write_all(file, offset, bytes).map(|_| ())
     }
 
-    /// Past it, as far as its whole blocks go.
+    /// Writes the complete aligned blocks directly, and the rest through the page cache.
     pub(super) fn write_aligned(
         &self,
         file: BorrowedFd<'_>,
@@ -77,7 +79,7 @@ impl Writing {
         self.write(file, offset + written as u64, &bytes[written..])
     }
 
-    /// How many bytes were written; fewer where the file system wants no more of it.
+    /// Returns the number of bytes written, which is short if the file system rejects direct I/O.
     fn write_direct(&self, file: BorrowedFd<'_>, offset: u64, bytes: &[u8]) -> rustix::io::Result<usize> {
         if bytes.is_empty() || !self.is_direct() {
             return Ok(0);
@@ -132,17 +134,17 @@ fn write_all(file: BorrowedFd<'_>, mut offset: u64, mut bytes: &[u8]) -> rustix:
     Ok(())
 }
 
-/// Gathers one worker's consecutive content into large aligned pieces.
+/// Collects one worker's consecutive content into large aligned writes.
 #[derive(Default)]
 pub(crate) struct Staging {
-    /// Longer than a piece, so that an aligned one fits in wherever it lies.
+    /// Longer than one write, so that it contains an aligned range wherever it is allocated.
     buffer: Vec<u8>,
     len: usize,
     offset: u64,
 }
 
 impl Staging {
-    /// Writes content at its place, now or with what follows it. Regions do not overlap.
+    /// Writes content at `offset`, either now or together with the content that follows. Regions do not overlap.
     pub(crate) fn write(&mut self, file: &BigFile, offset: u64, mut bytes: &[u8]) -> Result<()> {
         if !file.is_direct() {
             self.flush(file)?;
@@ -156,11 +158,11 @@ impl Staging {
         }
         while !bytes.is_empty() {
             let len = self.len;
-            let room = &mut self.piece()[len..];
-            let taken = room.len().min(bytes.len());
-            room[..taken].copy_from_slice(&bytes[..taken]);
-            self.len += taken;
-            bytes = &bytes[taken..];
+            let free = &mut self.piece()[len..];
+            let copied = free.len().min(bytes.len());
+            free[..copied].copy_from_slice(&bytes[..copied]);
+            self.len += copied;
+            bytes = &bytes[copied..];
             if self.len == PIECE {
                 self.flush(file)?;
             }
@@ -168,7 +170,7 @@ impl Staging {
         Ok(())
     }
 
-    /// Writes what was gathered.
+    /// Writes the collected content.
     pub(crate) fn flush(&mut self, file: &BigFile) -> Result<()> {
         let len = std::mem::take(&mut self.len);
         if len == 0 {
@@ -179,16 +181,17 @@ impl Staging {
         file.write_staged(offset, &self.piece()[..len])
     }
 
-    /// Forgets what was gathered.
+    /// Discards the collected content.
     pub(crate) fn clear(&mut self) {
         self.len = 0;
     }
 
-    /// The aligned piece of the buffer.
+    /// The aligned range of the buffer.
     fn piece(&mut self) -> &mut [u8] {
         self.buffer.resize(PIECE + ALIGNMENT, 0);
         let start = self.buffer.as_ptr().align_offset(ALIGNMENT);
-        // Never so for bytes, but documented as possible: then every write is refused, and done the usual way.
+        // `align_offset` is documented to be able to fail, although it does not for bytes. Direct writes would then be
+        // rejected and fall back to buffered I/O.
         let start = if start > ALIGNMENT { 0 } else { start };
         &mut self.buffer[start..start + PIECE]
     }
@@ -201,20 +204,20 @@ mod tests {
 
     const SIZE: usize = 16 * 1024 * 1024;
 
-    /// Content at an address that disks take.
-    fn piece(of: u8) -> Staging {
+    /// An aligned buffer that is filled with one value.
+    fn piece(value: u8) -> Staging {
         let mut staging = Staging::default();
-        staging.piece().fill(of);
+        staging.piece().fill(value);
         staging
     }
 
     #[test]
     fn whole_blocks_tails_and_odd_places_end_up_where_they_belong() {
         let file = tempfile::tempfile().unwrap();
-        let writing = Writing::new(file.as_fd(), true, SIZE as u64);
+        let writer = Writing::new(file.as_fd(), true, SIZE as u64);
         rustix::fs::ftruncate(&file, SIZE as u64).unwrap();
         let mut expected = vec![0; SIZE];
-        let odd = [
+        let writes = [
             (0, PIECE),
             (3 * PIECE, PIECE - 1),
             (5 * PIECE + 7, 70_000),
@@ -222,16 +225,16 @@ mod tests {
             (9 * PIECE, ALIGNMENT),
             (SIZE - 100, 100),
         ];
-        for (n, (offset, len)) in odd.into_iter().enumerate() {
+        for (n, (offset, len)) in writes.into_iter().enumerate() {
             let value = n as u8 + 1;
             let bytes = &piece(value).piece()[..len].to_vec();
             expected[offset..offset + len].fill(value);
             let mut aligned = piece(value);
-            // Twice, so that the file is brought back into the other way.
-            writing
+            // Write twice, so that the descriptor switches back to buffered I/O.
+            writer
                 .write_aligned(file.as_fd(), offset as u64, &aligned.piece()[..len])
                 .unwrap();
-            writing.write(file.as_fd(), offset as u64, bytes).unwrap();
+            writer.write(file.as_fd(), offset as u64, bytes).unwrap();
         }
         let mut found = vec![0; SIZE];
         file.read_exact_at(&mut found, 0).unwrap();

@@ -1,5 +1,5 @@
-//! What lies at a file's place already: compared with the snapshot by hashing, so that nothing that is
-//! equal is fetched or written.
+//! Compares an existing file in the target with the snapshot by hashing, so that identical content is neither fetched
+//! nor written.
 
 use crate::files::{
     dir::Dir,
@@ -17,30 +17,31 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-/// Piece in which places that should hold zeros are read.
+/// The size of each read when checking that a range contains only zeros.
 const ZERO_PIECE: usize = 1024 * 1024;
 
-/// A regular file that was there before.
+/// An open regular file that existed before the restore.
 pub(crate) struct Existing {
     pub(super) file: OwnedFd,
     stat: Stat,
 }
 
 impl Existing {
-    /// Opens it for reading; `None` for whatever is no regular file or cannot be read.
+    /// Opens the file for reading. Returns `None` if it is not a regular file or cannot be opened.
     pub(crate) fn open(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Self> {
         Self::open_for(dir, name, OFlags::RDONLY)
     }
 
-    /// Opens it for being rewritten: only if nothing else shares it, and if nobody can read or write it
-    /// who may not do that with the restored file.
+    /// Opens the file for overwriting, but only if it has no other hard link and grants no access that the restored
+    /// file would deny.
     pub(crate) fn open_to_rewrite(dir: &Dir, name: &[u8], attributes: &Attributes) -> Option<Self> {
         let found = Self::open_for(dir.fd(), name, OFlags::RDWR)?;
         found.is_ours(attributes, &dir.target).then_some(found)
     }
 
     fn open_for(dir: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Option<Self> {
-        // Looked at first: opening a device or a pipe has effects. NONBLOCK, should it become one meanwhile.
+        // Check the type first, because opening a device or a FIFO has side effects. `NONBLOCK` covers a swap in
+        // between.
         let before = fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
         if !is_regular(&before) {
             return None;
@@ -51,12 +52,12 @@ impl Existing {
         (same && is_regular(&stat)).then_some(Self { file, stat })
     }
 
-    /// As it was when it was opened.
+    /// The file's status when it was opened.
     pub(crate) fn stat(&self) -> &Stat {
         &self.stat
     }
 
-    /// Has the file system set room aside for these ranges, so that writing them does not end half way. The content stays as it is.
+    /// Preallocates these ranges, so that writing them cannot run out of space halfway. The content is unchanged.
     pub(crate) fn reserve(&self, ranges: &[(u64, u64)]) -> rustix::io::Result<()> {
         let file = self.file.as_fd();
         let stored = |(start, end): (u64, u64)| -> u64 {
@@ -72,7 +73,7 @@ impl Existing {
         if needed == 0 {
             return Ok(());
         }
-        // Asked first, since a reservation that fails keeps what it got.
+        // Check first, because a failed `fallocate` keeps the space that it has already allocated.
         if needed > crate::files::survey::room_of(file, b"").free {
             return Err(Errno::NOSPC);
         }
@@ -85,17 +86,18 @@ impl Existing {
         Ok(())
     }
 
-    /// Bytes when it was opened.
+    /// The file's length when it was opened.
     pub(crate) fn len(&self) -> u64 {
         u64::try_from(self.stat.st_size).unwrap_or(0)
     }
 
-    /// Whether it may stay as an inode. Another name could change it later, or someone who holds it open.
+    /// Whether the inode may be reused. Otherwise it could be changed later through another hard link or an open
+    /// descriptor.
     fn is_ours(&self, attributes: &Attributes, target: &Target) -> bool {
         self.stat.st_nlink == 1 && attributes.are_as_wide_as(&self.stat, target)
     }
 
-    /// Gives it the attributes that it should have, if it may stay as it is otherwise.
+    /// Applies the attributes if they differ and the inode may be reused. Returns whether the file now has them.
     fn settle(&self, attributes: &Attributes, target: &Target) -> bool {
         if self.has(attributes, target) {
             return true;
@@ -112,28 +114,28 @@ impl Existing {
         is_set
     }
 
-    /// Counts it as the restored file, whose content it has, if it may stay.
+    /// Accepts a file with identical content as the restored file. Returns false if the inode cannot be reused.
     pub(crate) fn adopt(&self, dir: &Arc<Dir>, entry: &Entry) -> bool {
         let (attributes, target) = (entry.into(), &dir.target);
-        let stays = self.settle(&attributes, target);
-        if stays {
+        let is_adopted = self.settle(&attributes, target);
+        if is_adopted {
             target.links.made(dir, &entry.name, &attributes, Ok(self.stat));
             target.count_file(entry.size());
             target.counts.bytes_kept.fetch_add(entry.size(), Relaxed);
         }
-        stays
+        is_adopted
     }
 
-    /// Whether its attributes were right when it was opened.
+    /// Whether the file's attributes were correct when it was opened.
     pub(super) fn has(&self, attributes: &Attributes, target: &Target) -> bool {
         attributes.are_set(self.file.as_fd(), &self.stat, target)
     }
 
-    /// Whether it holds the content of that segment at that place; `raw` then holds it too, unless it is
-    /// a hole. What cannot be read differs.
+    /// Whether the file contains the segment's content at `offset`. If so, `raw` holds that content, unless the segment
+    /// is a hole. A read error counts as a difference.
     pub(crate) fn holds(&self, offset: u64, segment: &Segment, keys: &VaultKeys, raw: &mut Vec<u8>) -> bool {
         match segment.hash() {
-            // A whole chunk's id is the hash of its content, and a segment of parts has the same recorded.
+            // A whole chunk's ID is the hash of its content, and a segment of parts records the same kind of hash.
             Some(id) => self.read(offset, segment.len(), raw) && keys.is_content(&id, raw),
             None => self.is_zero(offset, segment.len(), raw),
         }
@@ -141,7 +143,7 @@ impl Existing {
 
     fn read(&self, offset: u64, len: u64, raw: &mut Vec<u8>) -> bool {
         raw.clear();
-        // Most that differs is found here: nothing is reserved for what cannot be there.
+        // Most differences are found here, before a buffer is allocated for a range beyond the end of the file.
         if offset.checked_add(len).is_none_or(|end| end > self.len()) {
             return false;
         }
@@ -157,7 +159,7 @@ impl Existing {
         raw.len() as u64 == len
     }
 
-    /// Reads what is stored between two places only, which a hole of any length has little of.
+    /// Whether a range contains only zeros. Only allocated extents are read, so a hole of any length is cheap.
     fn is_zero(&self, offset: u64, len: u64, raw: &mut Vec<u8>) -> bool {
         let end = offset.saturating_add(len).min(self.len());
         let mut at = offset;
@@ -180,7 +182,7 @@ fn is_regular(stat: &Stat) -> bool {
     FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
 }
 
-/// The next range between `at` and `end` that the file system stores; all of it where that is not told.
+/// The next allocated range between `at` and `end`. If the file system cannot report holes, it is the entire range.
 pub(super) fn next_data(file: BorrowedFd<'_>, at: u64, end: u64) -> Option<(u64, u64)> {
     if at >= end {
         return None;

@@ -1,10 +1,12 @@
-//! Large files of which something is there already. As a rule a new file is put together beside the old one, from its equal segments and
-//! the store's. Written over, segment by segment, are the part that an interrupted restore left, the files of a cluster, and what the plan
-//! says has no room for a copy.
+//! Restores large files of which an older or incomplete version exists.
 //!
-//! While that goes on the file is private and its time is that of 1970 or of the last write, never that of
-//! the snapshot: it does not look finished. Nothing else keeps track of how far it came, because a restore
-//! that is run again finds that out by comparing.
+//! Normally, a new file is assembled under a temporary name from the old file's matching segments and from the store.
+//! Three kinds of file are overwritten in place instead, segment by segment: the incomplete file of an interrupted
+//! restore, the files of a database cluster, and files for which the plan found no space for a copy.
+//!
+//! While a file is being overwritten, it is private, and its modification time is 1970 or that of the last write, never
+//! the snapshot's. It therefore never looks finished. Progress is not recorded, because a repeated restore finds it by
+//! comparing.
 
 use super::{
     big_file::BigFile,
@@ -25,25 +27,26 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-/// Zeros that are written at once where a file system cannot make holes.
+/// A buffer of zeros, for file systems that cannot punch holes.
 const ZEROS: &[u8] = &[0; 64 * 1024];
 
-/// What of an earlier version can be kept.
+/// The existing files whose content can be reused.
 #[derive(Default)]
 pub(super) struct Earlier {
-    /// The file that is written, where that is not new.
+    /// The file that is being written, if it already existed.
     pub(super) itself: Option<Existing>,
-    /// Another file, which will be replaced; its content is copied where it is right.
+    /// Another file that will be replaced. Its matching segments are copied.
     pub(super) other: Option<Existing>,
 }
 
 impl BigFile {
-    /// A file that is written under its own name, over what is there if that is safe from others.
+    /// Opens a file for writing under its final name. An existing file is overwritten only if other users cannot tamper
+    /// with it.
     pub(crate) fn over(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
         if let Some(existing) = Existing::open_to_rewrite(dir, &entry.name, &entry.into()) {
             return Self::rewrite(dir, entry, existing, None, None);
         }
-        // Where there is nothing yet it gets its name at once, so that the next restore goes on with it.
+        // A new file gets its final name immediately, so that the next restore can resume it.
         match dir.create_new(&entry.name) {
             Ok(file) => Self::sized(Self::new(dir, entry, file, None, Earlier::default())),
             Err(Errno::EXIST) => Self::beside(dir, entry),
@@ -51,9 +54,9 @@ impl BigFile {
         }
     }
 
-    /// A file that gets its name once it is whole.
+    /// Opens a file under a temporary name. It gets its final name once it is complete.
     pub(crate) fn beside(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
-        let other = dir
+        let replaced = dir
             .target
             .rewrite
             .then(|| Existing::open(dir.fd(), &entry.name))
@@ -65,7 +68,7 @@ impl BigFile {
                 && fs::renameat(dir.fd(), partial, dir.fd(), &temporary[..]).is_ok()
             {
                 match Existing::open_to_rewrite(dir, &temporary, &entry.into()) {
-                    Some(begun) => return Self::rewrite(dir, entry, begun, Some(temporary), other),
+                    Some(resumed) => return Self::rewrite(dir, entry, resumed, Some(temporary), replaced),
                     None => dir.remove(&temporary),
                 }
             }
@@ -78,28 +81,32 @@ impl BigFile {
             entry,
             file,
             Some(temporary),
-            Earlier { itself: None, other },
+            Earlier {
+                itself: None,
+                other: replaced,
+            },
         ))
     }
 
     fn rewrite(
         dir: &Arc<Dir>,
         entry: &Entry,
-        itself: Existing,
+        overwritten: Existing,
         temporary: Option<Vec<u8>>,
-        other: Option<Existing>,
+        replaced: Option<Existing>,
     ) -> Result<Arc<Self>> {
         let failed = |doing, errno| dir.failed(doing, &entry.name, errno);
-        let file = rustix::io::fcntl_dupfd_cloexec(&itself.file, 0).map_err(|errno| failed("open", errno))?;
-        let resized = itself.len() != entry.size();
+        let file =
+            rustix::io::fcntl_dupfd_cloexec(&overwritten.file, 0).map_err(|errno| failed("open", errno))?;
+        let resized = overwritten.len() != entry.size();
         let rewritten = Self::new(
             dir,
             entry,
             file,
             temporary,
             Earlier {
-                itself: Some(itself),
-                other,
+                itself: Some(overwritten),
+                other: replaced,
             },
         );
         if resized {
@@ -109,7 +116,7 @@ impl BigFile {
         Ok(Arc::new(rewritten))
     }
 
-    /// Whether the content of that segment needed nothing but what was there. `raw` is a buffer.
+    /// Reuses a segment from the existing files. Returns false if it must be fetched. `raw` is a scratch buffer.
     pub(crate) fn keep(
         &self,
         offset: u64,
@@ -117,13 +124,13 @@ impl BigFile {
         keys: &VaultKeys,
         raw: &mut Vec<u8>,
     ) -> Result<bool> {
-        let mut holds = |file: &Option<Existing>| {
+        let mut has_segment = |file: &Option<Existing>| {
             file.as_ref()
                 .is_some_and(|file| file.holds(offset, segment, keys, raw))
         };
-        if holds(&self.earlier.itself) {
+        if has_segment(&self.earlier.itself) {
             self.skip(segment.len());
-        } else if !holds(&self.earlier.other) {
+        } else if !has_segment(&self.earlier.other) {
             return Ok(false);
         } else if let Segment::Hole(len) = segment {
             self.clear(offset, *len)?;
@@ -138,13 +145,13 @@ impl BigFile {
         Ok(true)
     }
 
-    /// Writes over what is there, zeros too.
+    /// Overwrites existing content. Blocks of zeros are written too.
     pub(crate) fn overwrite(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         self.begin()?;
         self.write(offset, bytes)
     }
 
-    /// Makes a hole where something else is.
+    /// Replaces a range of existing content with a hole.
     pub(crate) fn clear(&self, offset: u64, len: u64) -> Result<()> {
         self.begin()?;
         let failed = |errno| self.dir.failed("punch a hole in", &self.name, errno);
@@ -177,25 +184,23 @@ impl BigFile {
         Ok(())
     }
 
-    /// Before the first change: from here on, whatever happens, the file does not look finished and is
-    /// nobody else's to read.
+    /// Must precede the first change to an existing file. Makes the file private and marks it as unfinished, durably.
     fn begin(&self) -> Result<()> {
-        let mut begun = self.begun.lock();
-        if *begun || !self.is_rewritten() || self.is_beside() {
+        let mut is_modified = self.begun.lock();
+        if *is_modified || !self.is_rewritten() || self.is_beside() {
             return Ok(());
         }
-        // The mode also keeps a half-written program from being run.
+        // The mode also prevents a half-written program from being executed.
         fs::fchmod(&self.file, Mode::RUSR | Mode::WUSR)
             .and_then(|()| self.unfinished())
-            // On disk before any of the content is: a power cut leaves no old time on new content either.
+            // Sync before writing content, so that a power cut cannot leave the old time on new content.
             .and_then(|()| fs::fsync(&self.file))
             .map_err(|errno| self.dir.failed("start rewriting", &self.name, errno))?;
-        *begun = true;
+        *is_modified = true;
         Ok(())
     }
 
-    /// Sets the time of what is not finished. Writing moves it again, to a time that is not the
-    /// snapshot's either.
+    /// Sets the modification time to 1970. A later write advances it again, but never to the snapshot's time.
     pub(super) fn unfinished(&self) -> rustix::io::Result<()> {
         let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
         let times = Timestamps {
@@ -205,7 +210,7 @@ impl BigFile {
         fs::futimens(&self.file, &times)
     }
 
-    /// After a piece of it was written.
+    /// Marks the file as unfinished again after a region was written.
     pub(crate) fn end_region(&self) -> Result<()> {
         if self.is_beside() || (self.is_rewritten() && !*self.begun.lock()) {
             return Ok(());
@@ -214,7 +219,7 @@ impl BigFile {
             .map_err(|errno| self.dir.failed("set the time of", &self.name, errno))
     }
 
-    /// Whether the file was there before and is written over.
+    /// Whether the file already existed and is being overwritten.
     pub(crate) fn is_rewritten(&self) -> bool {
         self.earlier.itself.is_some()
     }

@@ -1,13 +1,13 @@
-//! Which parts of content must be written into a file that is all zeros already.
+//! Finds the parts of content that must be written to a file that already reads as zeros.
 
 use std::{iter, ops::Range};
 
-/// Blocks of file systems: less than one is stored anyway.
+/// The file system block size. A shorter run of zeros is stored anyway.
 const BLOCK: usize = 4096;
 const ZEROS: [u8; BLOCK] = [0; BLOCK];
 
-/// The ranges of `bytes`, which belong at `offset`, that are left without the blocks of zeros. Blocks are
-/// aligned within the file.
+/// The ranges of `bytes` that remain after removing blocks of zeros. `bytes` starts at `offset` in the file, and blocks
+/// are aligned to file offsets.
 pub(crate) fn data_ranges(offset: u64, bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
     let lead = (offset % BLOCK as u64) as usize;
     let mut at = 0;
@@ -33,7 +33,7 @@ pub(crate) fn data_ranges(offset: u64, bytes: &[u8]) -> impl Iterator<Item = Ran
 mod tests {
     use super::*;
 
-    /// Beginnings and ends.
+    /// The data ranges as `(start, end)` pairs.
     fn ranges(offset: u64, bytes: &[u8]) -> Vec<(usize, usize)> {
         let ranges = data_ranges(offset, bytes);
         ranges.map(|range| (range.start, range.end)).collect()
@@ -48,7 +48,7 @@ mod tests {
         assert_eq!(ranges(0, &bytes), [(BLOCK, 3 * BLOCK)]);
         bytes[5 * BLOCK - 1] = 1;
         assert_eq!(ranges(0, &bytes), [(BLOCK, 3 * BLOCK), (4 * BLOCK, 5 * BLOCK)]);
-        // Elsewhere in the file the blocks begin elsewhere.
+        // At another file offset, the block boundaries shift.
         assert_eq!(
             ranges(BLOCK as u64 - 1, &bytes),
             [
@@ -70,14 +70,14 @@ mod tests {
                 })
                 .collect();
             let offset = seed * 1021;
-            let mut back = vec![0; bytes.len()];
+            let mut rebuilt = vec![0; bytes.len()];
             let mut end = 0;
             for (start, stop) in ranges(offset, &bytes) {
                 assert!(end <= start && start < stop);
-                back[start..stop].copy_from_slice(&bytes[start..stop]);
+                rebuilt[start..stop].copy_from_slice(&bytes[start..stop]);
                 end = stop;
             }
-            assert!(back == bytes);
+            assert!(rebuilt == bytes);
         }
     }
 }

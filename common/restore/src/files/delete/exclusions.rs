@@ -1,4 +1,5 @@
-//! What a backup left out on purpose, while `--delete` looks through a tree: the snapshot does not know it, so that it stays.
+//! Decides which entries `--delete` must keep because the backup excluded them, and the snapshot therefore knows
+//! nothing about them.
 
 use crate::{
     ExcludeRules,
@@ -19,96 +20,104 @@ use std::{
     path::Path,
 };
 
-/// What stays in one tree.
+/// The exclusions of one tree.
 #[derive(Default)]
 pub(super) struct Kept {
-    /// Those of the snapshot, and those of today.
+    /// The rules recorded in the snapshot, and the source's current rules.
     rules: Vec<ExcludeRules>,
-    /// Length of the path that the tree has below the target.
+    /// The length of the tree's path relative to the target.
     top: usize,
-    /// The way from the root, which excludes speak of, to what lies at that path.
+    /// The path from the tree's root, to which the rules are relative, to the directory that is restored.
     above: Vec<u8>,
-    /// Left-out directories are not marked: agents of before took another device number for another file system.
+    /// Whether mounts must be detected by device number. Older agents skipped directories with a different device
+    /// number without marking them.
     by_device: bool,
 }
 
 impl Kept {
-    /// Of a tree that lies at that path below the target.
-    pub(super) fn of(part: &Part<'_>, today: &[String], top: &PathLink, problems: &ProblemList) -> Self {
-        let recorded = part
+    /// The exclusions of a tree that is restored at `top`, relative to the target.
+    pub(super) fn of(
+        selected: &Part<'_>,
+        current_patterns: &[String],
+        top: &PathLink,
+        problems: &ProblemList,
+    ) -> Self {
+        let recorded = selected
             .tree
             .entry
             .attributes
             .as_ref()
-            .and_then(|more| more.excludes.as_ref());
+            .and_then(|attrs| attrs.excludes.as_ref());
         let rules = recorded.map(|lines| ExcludeRules::new(lines.iter().map(String::as_str)));
         let rules = match rules.transpose() {
             Ok(rules) => rules,
-            Err(why) => {
+            Err(cause) => {
                 let reason = format!(
                     "nothing is deleted here, because the paths excluded from the backup cannot be \
-                         determined: {why}"
+                         determined: {cause}"
                 );
                 problems.add_text(top.path(), ErrorKind::Invalid, reason);
                 ExcludeRules::new(["*"]).ok()
             }
         };
-        let root = Path::new(OsStr::from_bytes(&part.tree.path));
-        // How an absolute pattern is read depends on what the root has: both ways count. One that is no pattern excludes nothing.
-        let today = [false, true].map(|has| {
-            let lines: Vec<String> = today
+        let root = Path::new(OsStr::from_bytes(&selected.tree.path));
+        // An absolute pattern has two possible meanings, depending on the root's content, so apply both. An invalid
+        // pattern excludes nothing.
+        let current_patterns = [false, true].map(|has| {
+            let lines: Vec<String> = current_patterns
                 .iter()
                 .map(|pattern| ExcludeRules::line(pattern, [root; 2], |_| has))
                 .collect();
             ExcludeRules::new(lines.iter().map(String::as_str)).ok()
         });
         Self {
-            rules: today
+            rules: current_patterns
                 .into_iter()
                 .chain([rules])
                 .flatten()
                 .filter(|rules| !rules.is_empty())
                 .collect(),
             top: top.path().len(),
-            above: names(&part.path)
-                .split_off(names(&part.tree.path).len())
+            above: names(&selected.path)
+                .split_off(names(&selected.tree.path).len())
                 .join(&b'/'),
             by_device: recorded.is_none(),
         }
     }
 
-    /// Whether the backup left out what has that path, or would have.
+    /// Whether the backup excluded this path, or would exclude it now.
     pub(super) fn has(&self, path: &PathLink, is_dir: bool) -> bool {
         if self.rules.is_empty() {
             return false;
         }
         let path = path.path();
-        let below = path.get(self.top..).unwrap_or_default();
-        let below = below.strip_prefix(b"/").unwrap_or(below);
-        let whole = PathLink::root(&self.above).path_of(below);
-        // A directory of the snapshot may be excluded today.
-        let way = || {
-            Path::new(OsStr::from_bytes(&whole))
+        let relative = path.get(self.top..).unwrap_or_default();
+        let relative = relative.strip_prefix(b"/").unwrap_or(relative);
+        let full_path = PathLink::root(&self.above).path_of(relative);
+        // Check the ancestors too: a directory of the snapshot may be excluded now.
+        let ancestors = || {
+            Path::new(OsStr::from_bytes(&full_path))
                 .ancestors()
                 .filter(|path| !path.as_os_str().is_empty())
                 .enumerate()
         };
-        !below.is_empty()
+        !relative.is_empty()
             && self
                 .rules
                 .iter()
-                .any(|rules| way().any(|(up, path)| rules.leave_out(path, is_dir || up > 0)))
+                .any(|rules| ancestors().any(|(level, path)| rules.leave_out(path, is_dir || level > 0)))
     }
 
-    /// Enters a directory that is in the snapshot as well; `XDEV` for one that was left out of it, or may have been.
+    /// Opens a directory that is also in the snapshot. Fails with `XDEV` if the backup skipped it, or may have, as a
+    /// mount.
     pub(super) fn enter(
         &self,
-        above: BorrowedFd<'_>,
+        parent: BorrowedFd<'_>,
         name: &[u8],
         is_empty: bool,
     ) -> rustix::io::Result<OwnedFd> {
-        let dir = open_dir_of_same_mount(above, name)?;
-        if self.by_device && is_empty && fstat(&dir)?.st_dev != fstat(above)?.st_dev {
+        let dir = open_dir_of_same_mount(parent, name)?;
+        if self.by_device && is_empty && fstat(&dir)?.st_dev != fstat(parent)?.st_dev {
             return Err(Errno::XDEV);
         }
         Ok(dir)

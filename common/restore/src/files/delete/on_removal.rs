@@ -1,30 +1,30 @@
-//! The listener for what `--delete` removes.
+//! The callback that is notified of each entry that `--delete` removes.
 
 use std::{fmt, os::unix::ffi::OsStrExt as _, path::Path, sync::Arc};
 
 type Tell = dyn Fn(&[u8], bool) + Send + Sync;
 
-/// Who is told of removals.
+/// An optional callback for deleted entries.
 #[derive(Clone, Default)]
 pub struct OnRemoval(Option<Arc<Tell>>);
 
 impl OnRemoval {
-    /// Calls `tell` with each path below the target, which begins with a slash, and whether it is a directory;
-    /// what is in a directory comes before it.
+    /// Calls `callback` with each deleted path and whether it is a directory. Paths are relative to the target and
+    /// start with a slash. A directory is reported after its entries.
     #[must_use]
-    pub fn new(tell: impl Fn(&[u8], bool) + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(tell)))
+    pub fn new(callback: impl Fn(&[u8], bool) + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(callback)))
     }
 
     pub(super) fn call(&self, path: &[u8], is_dir: bool) {
-        if let Some(tell) = &self.0 {
+        if let Some(callback) = &self.0 {
             tell(path, is_dir);
         }
     }
 
-    /// The same for one of several targets: paths begin with its own.
+    /// The same callback for one of several targets: each path is prefixed with `target`.
     pub(crate) fn below(&self, target: &Path) -> Self {
-        let Some(tell) = self.0.clone() else {
+        let Some(callback) = self.0.clone() else {
             return Self(None);
         };
         let target = target.as_os_str().as_bytes().to_vec();

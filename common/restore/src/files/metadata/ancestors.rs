@@ -1,5 +1,5 @@
-//! Directories that only lead to a tree. One that a restore has to make gets what it had where the snapshot was made; one that is
-//! there is the operator's, and stays as it is.
+//! Creates the ancestor directories of a restored tree. A newly created ancestor gets the attributes that it had on the
+//! source host. An existing one belongs to the operator and is not changed.
 
 use super::attributes::Attributes;
 use crate::{
@@ -16,9 +16,9 @@ use holdfast_core::ErrorKind;
 use holdfast_repo::{DirAbove, RootTree};
 use std::{os::fd::AsFd as _, sync::Arc};
 
-/// What the snapshot knows of them, and those that were made.
+/// The ancestors recorded in the snapshot, and those that this restore has created.
 pub(crate) struct Above<'s> {
-    /// Names of each tree's path, and the last directories above it.
+    /// The path components of each tree, and its nearest ancestors.
     trees: Vec<(Vec<Vec<u8>>, &'s [DirAbove])>,
     made: Vec<(Vec<Vec<u8>>, Attributes)>,
 }
@@ -26,65 +26,69 @@ pub(crate) struct Above<'s> {
 impl<'s> Above<'s> {
     pub(crate) fn new(trees: &'s [RootTree], layout: &Layout) -> Self {
         let known = trees.iter().filter_map(|tree| {
-            let more = tree.entry.attributes.as_ref()?.of_tree.as_ref()?;
-            (!more.above.is_empty()).then(|| (names(&tree.path), &more.above[..]))
+            let tree_attrs = tree.entry.attributes.as_ref()?.of_tree.as_ref()?;
+            (!tree_attrs.above.is_empty()).then(|| (names(&tree.path), &tree_attrs.above[..]))
         });
         Self {
-            // Elsewhere the way to a tree is not the one that it had.
+            // In other layouts, a tree does not have its original ancestors.
             trees: known.filter(|_| *layout == Layout::Paths).collect(),
             made: Vec::new(),
         }
     }
 
-    /// What the directory had to which these names lead.
-    fn find(&self, way: &[Vec<u8>]) -> Option<&'s DirAbove> {
+    /// The recorded attributes of the ancestor with these path components.
+    fn find(&self, components: &[Vec<u8>]) -> Option<&'s DirAbove> {
         self.trees.iter().find_map(|(path, above)| {
-            let is_above = path.len() > way.len() && path.starts_with(way);
-            // As many directories lead to a tree as its path has names, the first of them being `/`.
-            let from_last = path.len() - way.len().min(path.len());
+            let is_ancestor = path.len() > components.len() && path.starts_with(components);
+            // A tree has as many ancestors as its path has components, the first being `/`.
+            let levels_up = path.len() - components.len().min(path.len());
             above
                 .len()
-                .checked_sub(from_last)
-                .filter(|_| is_above)
+                .checked_sub(levels_up)
+                .filter(|_| is_ancestor)
                 .map(|at| &above[at])
         })
     }
 
-    /// Goes the way from `dir` to a tree, and makes what is missing of it; none where something is in the way.
-    pub(crate) fn go(&mut self, mut dir: Arc<Dir>, way: &[Vec<u8>]) -> Result<Option<Arc<Dir>>> {
-        for (at, name) in way.iter().enumerate() {
+    /// Descends from `dir` along `components`, creating missing directories. Returns `None` if another entry is in the
+    /// way.
+    pub(crate) fn go(&mut self, mut dir: Arc<Dir>, components: &[Vec<u8>]) -> Result<Option<Arc<Dir>>> {
+        for (at, name) in components.iter().enumerate() {
             if let Some(conflict) = lookup::in_the_way(dir.fd(), name) {
                 dir.refuse(name, &conflict);
                 return Ok(None);
             }
             let (next, is_new) = dir.passage(name)?;
-            let way = &way[..=at];
-            if let Some(had) = self.find(way).filter(|_| is_new) {
-                let attributes = Attributes::from(had);
+            let components = &components[..=at];
+            if let Some(original) = self.find(components).filter(|_| is_new) {
+                let attributes = Attributes::from(original);
                 attributes.set_meanwhile(next.fd(), &next.target);
-                self.made.push((way.to_vec(), attributes));
+                self.made.push((components.to_vec(), attributes));
             }
             dir = next;
         }
         Ok(Some(dir))
     }
 
-    /// Sets what was made as it was, when nothing is put into it any more: deepest first, since a mode may bar the way.
+    /// Applies the recorded attributes once nothing more is written to the directories. The deepest comes first,
+    /// because a parent's mode may deny access.
     pub(crate) fn finish(&mut self, target: &Target) {
-        for (way, attributes) in self.made.drain(..).rev() {
+        for (components, attributes) in self.made.drain(..).rev() {
             let open = || -> std::io::Result<_> {
                 let mut dir = target.root().try_clone_to_owned()?;
-                for name in &way {
+                for name in &components {
                     dir = open_dir(dir.as_fd(), name)?;
                 }
                 Ok(dir)
             };
             let outcome: std::io::Result<Option<String>> =
                 open().and_then(|dir| Ok(attributes.set(dir.as_fd(), target)?));
-            let left = outcome
+            let problem = outcome
                 .unwrap_or_else(|error| Some(format!("its owner, mode or times cannot be set: {error}")));
-            if let Some(reason) = left {
-                let path = way.iter().fold(Vec::new(), |path, name| join_path(&path, name));
+            if let Some(reason) = problem {
+                let path = components
+                    .iter()
+                    .fold(Vec::new(), |path, name| join_path(&path, name));
                 target.add_problem(path, ErrorKind::Io, reason);
             }
         }

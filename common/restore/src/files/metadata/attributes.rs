@@ -1,5 +1,7 @@
-//! Owner, extended attributes, mode, times and flags, set last and in this order: giving a file away takes
-//! its capabilities, an access control list speaks of the mode, and an immutable file takes nothing any more.
+//! Applies an entry's metadata after its content is written: owner, extended attributes, mode, times and flags.
+//!
+//! The order matters. Changing the owner clears capabilities, an ACL affects the mode, and an immutable file accepts no
+//! further changes.
 
 use super::hard_links::LinkKey;
 use crate::{files::target::Target, path::join_path};
@@ -21,13 +23,14 @@ const SET_ID_BITS: u32 = SET_USER_ID | SET_GROUP_ID;
 pub(super) const CAPABILITY: &[u8] = b"security.capability";
 const ACL_PREFIX: &[u8] = acl::PREFIX;
 const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
-/// Most bytes of names that Linux lists for one file (XATTR_LIST_MAX).
+/// Maximum total length of the extended attribute names that Linux lists for one file.
 const XATTR_LIST_MAX: usize = 64 * 1024;
 
-/// Setting attributes ends with this where the mode cannot be set and the one that stays lets more people read.
+/// Sentinel error: the mode cannot be set, and the remaining mode lets more users read the entry.
 pub(crate) const EXPOSED: Errno = Errno::KEYREJECTED;
 
-/// Flags that are set; whatever else a snapshot names is how its file system stored the file.
+/// The inode flags that are restored. Other flags in a snapshot only describe how the source file system stored the
+/// file.
 const FLAGS_SET: [IFlags; 8] = [
     IFlags::NODUMP,
     IFlags::SYNC,
@@ -39,7 +42,7 @@ const FLAGS_SET: [IFlags; 8] = [
     IFlags::IMMUTABLE,
 ];
 
-/// What is set on an entry once its content is there.
+/// The metadata to apply to an entry once its content is written.
 #[derive(Debug, Clone)]
 pub(crate) struct Attributes {
     mode: u32,
@@ -47,9 +50,9 @@ pub(crate) struct Attributes {
     gid: u32,
     mtime: Timestamp,
     more: Option<Box<holdfast_repo::Attributes>>,
-    /// Of files and directories; nothing else has any, and must not be opened to set them.
+    /// Inode flags. Only files and directories have them; other entries must not be opened to set flags.
     pub(crate) flags: u32,
-    /// Set for the first of several names of one file.
+    /// Set if the entry is the first of several hard links to one file.
     pub(crate) link: Option<LinkKey>,
 }
 
@@ -69,7 +72,7 @@ impl From<&Entry> for Attributes {
 
 impl From<&DirAbove> for Attributes {
     fn from(dir: &DirAbove) -> Self {
-        let more = holdfast_repo::Attributes {
+        let extended = holdfast_repo::Attributes {
             xattrs: dir.xattrs.clone(),
             ..Default::default()
         };
@@ -78,18 +81,18 @@ impl From<&DirAbove> for Attributes {
             uid: dir.uid,
             gid: dir.gid,
             mtime: dir.mtime,
-            more: more.boxed(),
+            more: extended.boxed(),
             flags: 0,
             link: None,
         }
     }
 }
 
-/// How an entry is at hand.
+/// A reference to the entry whose attributes are set.
 #[derive(Clone, Copy)]
 enum Handle<'h> {
     Open(BorrowedFd<'h>),
-    /// The entry in /proc of a handle that only points there: it leads to that, be it a link, and nowhere else.
+    /// The `/proc/self/fd` path of an `O_PATH` descriptor. It resolves to exactly that entry, even if it is a symlink.
     Way(&'h [u8]),
 }
 
@@ -97,21 +100,21 @@ impl Handle<'_> {
     fn set(self, name: &[u8], value: &[u8]) -> rustix::io::Result<()> {
         match self {
             Self::Open(file) => rustix::fs::fsetxattr(file, name, value, XattrFlags::empty()),
-            Self::Way(way) => rustix::fs::setxattr(way, name, value, XattrFlags::empty()),
+            Self::Way(proc_path) => rustix::fs::setxattr(proc_path, name, value, XattrFlags::empty()),
         }
     }
 
     fn remove(self, name: &[u8]) -> rustix::io::Result<()> {
         match self {
             Self::Open(file) => rustix::fs::fremovexattr(file, name),
-            Self::Way(way) => rustix::fs::removexattr(way, name),
+            Self::Way(proc_path) => rustix::fs::removexattr(proc_path, name),
         }
     }
 
     fn names(self) -> Vec<u8> {
         let list = |names: &mut [u8]| match self {
             Self::Open(file) => rustix::fs::flistxattr(file, names),
-            Self::Way(way) => rustix::fs::listxattr(way, names),
+            Self::Way(proc_path) => rustix::fs::listxattr(proc_path, names),
         };
         let mut few = [0; 512];
         match list(&mut few) {
@@ -129,26 +132,26 @@ impl Handle<'_> {
     fn stat(self) -> rustix::io::Result<Stat> {
         match self {
             Self::Open(file) => rustix::fs::fstat(file),
-            Self::Way(way) => rustix::fs::stat(way),
+            Self::Way(proc_path) => rustix::fs::stat(proc_path),
         }
     }
 
     fn set_mode(self, mode: u32) -> rustix::io::Result<()> {
         match self {
             Self::Open(file) => rustix::fs::fchmod(file, Mode::from_raw_mode(mode)),
-            Self::Way(way) => rustix::fs::chmod(way, Mode::from_raw_mode(mode)),
+            Self::Way(proc_path) => rustix::fs::chmod(proc_path, Mode::from_raw_mode(mode)),
         }
     }
 }
 
-/// What could not be set although the entry is usable without it.
+/// The attributes that could not be set, although the entry is usable without them.
 #[derive(Default)]
 struct Left {
-    /// Not allowed to this user, or not known to the file system.
+    /// An extended attribute was denied to this user or is unsupported by the file system.
     some: bool,
-    /// The same of its mode or its time.
+    /// The mode or the time was denied or is unsupported.
     mode: bool,
-    /// Anything else: reported.
+    /// The first failure with any other cause. It is reported as a problem.
     problem: Option<String>,
 }
 
@@ -164,7 +167,7 @@ impl Left {
         }
     }
 
-    /// Whether a mode or a time was set; a file system that has none is no error.
+    /// Returns whether a mode or time was set. A denied or unsupported change is recorded and is not an error.
     fn unless_refused(&mut self, outcome: rustix::io::Result<()>) -> rustix::io::Result<bool> {
         let is_refused = outcome.is_err_and(is_refusal);
         self.mode |= is_refused;
@@ -175,6 +178,7 @@ impl Left {
         }
     }
 
+    /// Adds the skipped attributes to the target's counters, and returns the problem to report, if any.
     fn count(self, target: &Target) -> Option<String> {
         if self.mode {
             target.counts.modes_left.fetch_add(1, Relaxed);
@@ -189,56 +193,56 @@ impl Left {
 impl Attributes {
     pub(crate) fn flags_of(entry: &Entry) -> u32 {
         match (&entry.kind, &entry.attributes) {
-            (EntryKind::File { .. } | EntryKind::Dir { .. }, Some(more)) => more.flags,
+            (EntryKind::File { .. } | EntryKind::Dir { .. }, Some(extended)) => extended.flags,
             _ => 0,
         }
     }
 
-    /// Last of all: an immutable file takes neither a name nor anything else.
+    /// Sets the inode flags. This must come last, because an immutable file cannot be renamed, linked or changed.
     pub(crate) fn set_flags(&self, file: BorrowedFd<'_>, target: &Target) {
         if !set_flags(file, self.flags) {
             target.counts.attributes_left.fetch_add(1, Relaxed);
         }
     }
 
-    /// Before there is content: what a file system takes only then.
+    /// Sets the no-copy-on-write flag, which a file system accepts only while the file is empty.
     pub(crate) fn prepare(&self, file: BorrowedFd<'_>) {
         let no_cow = IFlags::from_bits_retain(self.flags).intersection(IFlags::NOCOW);
         if !no_cow.is_empty()
             && let Ok(flags) = rustix::fs::ioctl_getflags(file)
         {
-            // If it fails, it fails again in the end, and is counted.
+            // A failure recurs when the final flags are set, and is counted then.
             let _ = rustix::fs::ioctl_setflags(file, flags | no_cow);
         }
     }
 
-    /// Owner and mode of a new directory that may be all that others get to see should the restore end here; it stays
-    /// writable, and gives nothing on that stands in an access control list.
+    /// Gives a new directory a provisional owner and mode, which other users see if the restore stops here. The
+    /// directory remains writable. If it has an ACL, the group bits are cleared, because they represent the ACL's mask.
     pub(crate) fn set_meanwhile(&self, dir: BorrowedFd<'_>, target: &Target) {
         let (owner, mode) = self.as_settable(target);
-        let has_list = self
+        let has_acl = self
             .more
             .as_ref()
-            .is_some_and(|more| more.xattrs.get(ACL_ACCESS).is_some());
-        let mode = if has_list { mode & !0o070 } else { mode } | 0o700;
-        // What fails here fails again in the end, and is told.
-        let given = owner.map_or(Ok(()), |(uid, gid)| {
+            .is_some_and(|extended| extended.xattrs.get(ACL_ACCESS).is_some());
+        let mode = if has_acl { mode & !0o070 } else { mode } | 0o700;
+        // A failure recurs when the final attributes are set, and is reported then.
+        let chowned = owner.map_or(Ok(()), |(uid, gid)| {
             rustix::fs::fchown(dir, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
         });
-        let _ = given.and_then(|()| rustix::fs::fchmod(dir, Mode::from_raw_mode(mode)));
+        let _ = chowned.and_then(|()| rustix::fs::fchmod(dir, Mode::from_raw_mode(mode)));
     }
 
-    /// Sets all but the flags on an open file or directory. Says what could not be set and is worth a word, although
-    /// the entry is usable without it.
+    /// Sets everything except the flags on an open file or directory. Returns a problem to report if an attribute could
+    /// not be set but the entry is still usable.
     pub(crate) fn set(&self, file: BorrowedFd<'_>, target: &Target) -> rustix::io::Result<Option<String>> {
-        let owned = self.give(target, |uid, gid| rustix::fs::fchown(file, uid, gid))?;
-        let mut left = Left::default();
-        self.set_mode(Handle::Open(file), owned, target, &mut left)?;
-        left.unless_refused(rustix::fs::futimens(file, &self.times()))?;
-        Ok(left.count(target))
+        let has_owner = self.give(target, |uid, gid| rustix::fs::fchown(file, uid, gid))?;
+        let mut skipped = Left::default();
+        self.set_mode(Handle::Open(file), has_owner, target, &mut skipped)?;
+        skipped.unless_refused(rustix::fs::futimens(file, &self.times()))?;
+        Ok(skipped.count(target))
     }
 
-    /// Sets them on a name that cannot be opened: a link, a fifo, a device.
+    /// Sets the attributes of an entry that cannot be opened: a symlink, FIFO or device.
     pub(crate) fn set_at(
         &self,
         dir: BorrowedFd<'_>,
@@ -247,111 +251,121 @@ impl Attributes {
         target: &Target,
     ) -> rustix::io::Result<Option<String>> {
         let is_link = kind == FileType::Symlink;
-        let mut left = Left::default();
-        if target.is_root || !is_link || self.more.as_ref().is_some_and(|more| !more.xattrs.is_empty()) {
-            // Opening a fifo or a device has effects; pointing at it has none.
+        let mut skipped = Left::default();
+        if target.is_root
+            || !is_link
+            || self
+                .more
+                .as_ref()
+                .is_some_and(|extended| !extended.xattrs.is_empty())
+        {
+            // Opening a FIFO or a device has side effects; `O_PATH` has none.
             let handle = holdfast_fs::open_below(dir, name, OFlags::PATH, Mode::empty())?;
-            // Whoever may write to the directory may have given the name to a file that he would like to have.
+            // A user with write access to the directory may have substituted a file in order to gain ownership of it.
             if FileType::from_raw_mode(rustix::fs::fstat(&handle)?.st_mode) != kind {
                 return Err(Errno::STALE);
             }
-            let owned = self.give(target, |uid, gid| {
+            let has_owner = self.give(target, |uid, gid| {
                 rustix::fs::chownat(&handle, "", uid, gid, AtFlags::EMPTY_PATH)
             })?;
-            let way = join_path(b"/proc/self/fd", handle.as_raw_fd().to_string().as_bytes());
+            let proc_path = join_path(b"/proc/self/fd", handle.as_raw_fd().to_string().as_bytes());
             if is_link {
-                self.set_xattrs(Handle::Way(&way), owned, target, &mut left, |_| true);
+                self.set_xattrs(Handle::Way(&proc_path), has_owner, target, &mut skipped, |_| true);
             } else {
-                self.set_mode(Handle::Way(&way), owned, target, &mut left)?;
+                self.set_mode(Handle::Way(&proc_path), has_owner, target, &mut skipped)?;
             }
         } else {
-            // Nobody else's it can be; only counted.
+            // Only root could change the symlink's owner, so just count a mismatch.
             self.give(target, |_, _| Ok(()))?;
         }
-        left.unless_refused(rustix::fs::utimensat(
+        skipped.unless_refused(rustix::fs::utimensat(
             dir,
             name,
             &self.times(),
             AtFlags::SYMLINK_NOFOLLOW,
         ))?;
-        Ok(left.count(target))
+        Ok(skipped.count(target))
     }
 
-    /// Mode and extended attributes.
+    /// Sets the mode and the extended attributes. `has_owner` tells whether the entry has its intended owner.
     fn set_mode(
         &self,
         handle: Handle<'_>,
-        owned: bool,
+        has_owner: bool,
         target: &Target,
-        left: &mut Left,
+        skipped: &mut Left,
     ) -> rustix::io::Result<()> {
         if target.replace || target.inherits {
             self.remove_others(handle);
         }
-        // As long as its owner may write it: afterwards the mode may forbid that.
-        self.set_xattrs(handle, owned, target, left, |name| !name.starts_with(ACL_PREFIX));
-        // Behind the owner, which clears set-id bits; and never set for an owner who is not the one meant.
-        let mode = if owned {
+        // Set these while the owner can still write to the entry; the final mode may forbid that.
+        self.set_xattrs(handle, has_owner, target, skipped, |name| {
+            !name.starts_with(ACL_PREFIX)
+        });
+        // The mode comes after the owner, because `chown` clears set-ID bits. They are never set for the wrong owner.
+        let mode = if has_owner {
             self.mode
         } else {
             self.mode & !SET_ID_BITS
         };
-        if !left.unless_refused(handle.set_mode(mode))? {
+        if !skipped.unless_refused(handle.set_mode(mode))? {
             let readers = self
                 .group_bits()
                 .map_or(mode, |bits| mode & !0o070 | bits << 3 & mode);
             let is_exposed = readers & 0o004 == 0 && handle.stat()?.st_mode & 0o044 & !readers != 0;
-            left.some |= self.group_bits().is_some();
+            skipped.some |= self.group_bits().is_some();
             return if is_exposed { Err(EXPOSED) } else { Ok(()) };
         }
-        let lists_left = !self.set_xattrs(handle, owned, target, left, |name| name.starts_with(ACL_PREFIX));
-        if lists_left && let Some(bits) = self.group_bits() {
-            // Where there is a list, the mode shows as the group's what is the most for anyone named in it.
+        let acls_failed = !self.set_xattrs(handle, has_owner, target, skipped, |name| {
+            name.starts_with(ACL_PREFIX)
+        });
+        if acls_failed && let Some(bits) = self.group_bits() {
+            // With an ACL, the group bits are its mask. Without the ACL, reduce them to the group's own permissions.
             handle.set_mode(mode & !0o070 | bits << 3 & mode)?;
         }
         Ok(())
     }
 
-    /// Sets some of the extended attributes; says whether all of those are set now.
+    /// Sets the extended attributes that `filter` selects. Returns whether all of them were set.
     fn set_xattrs(
         &self,
         handle: Handle<'_>,
-        owned: bool,
+        has_owner: bool,
         target: &Target,
-        left: &mut Left,
-        chosen: impl Fn(&[u8]) -> bool,
+        skipped: &mut Left,
+        filter: impl Fn(&[u8]) -> bool,
     ) -> bool {
-        let mut all = true;
-        let xattrs = self.more.iter().flat_map(|more| more.xattrs.iter());
-        for (name, value) in xattrs.filter(|(name, _)| chosen(name)) {
-            let may = if target.is_root {
-                // As with set-id: not for an owner who is not the one meant.
-                owned || name != CAPABILITY
+        let mut all_set = true;
+        let xattrs = self.more.iter().flat_map(|extended| extended.xattrs.iter());
+        for (name, value) in xattrs.filter(|(name, _)| filter(name)) {
+            let is_permitted = if target.is_root {
+                // Like set-ID bits, capabilities are never set for the wrong owner.
+                has_owner || name != CAPABILITY
             } else {
-                name.starts_with(b"user.") || owned && name.starts_with(ACL_PREFIX)
+                name.starts_with(b"user.") || has_owner && name.starts_with(ACL_PREFIX)
             };
-            let outcome = if may && name.starts_with(ACL_PREFIX) {
+            let outcome = if is_permitted && name.starts_with(ACL_PREFIX) {
                 handle.set(name, &target.owners.list(value))
-            } else if may {
+            } else if is_permitted {
                 handle.set(name, value)
             } else {
                 Err(Errno::PERM)
             };
             if let Err(errno) = outcome {
-                left.note(name, errno);
-                all = false;
+                skipped.note(name, errno);
+                all_set = false;
             }
         }
-        all
+        all_set
     }
 
-    /// Removes what the entry had before or got from its directory. Labels that the system gives stay.
+    /// Removes extended attributes that the entry had before or inherited from its directory. System labels are kept.
     fn remove_others(&self, handle: Handle<'_>) {
         for name in handle.names().split(|byte| *byte == 0) {
             let is_wanted = self
                 .more
                 .as_ref()
-                .is_some_and(|more| more.xattrs.get(name).is_some());
+                .is_some_and(|extended| extended.xattrs.get(name).is_some());
             if is_restored(name)
                 && !is_wanted
                 && let Err(errno) = handle.remove(name)
@@ -361,12 +375,12 @@ impl Attributes {
         }
     }
 
-    /// What the access control list gives the group itself.
+    /// The permissions that the ACL grants to the owning group.
     fn group_bits(&self) -> Option<u32> {
         acl::group_bits(self.more.as_ref()?.xattrs.get(ACL_ACCESS)?)
     }
 
-    /// Whether a file already has them, as far as this user could set them.
+    /// Whether a file already has these attributes, as far as this user could set them.
     pub(crate) fn are_set(&self, file: BorrowedFd<'_>, stat: &Stat, target: &Target) -> bool {
         let has = |(name, value): (&[u8], &[u8])| {
             let wanted = if name.starts_with(ACL_PREFIX) {
@@ -374,37 +388,38 @@ impl Attributes {
             } else {
                 value.to_vec()
             };
-            let mut now = vec![0; wanted.len()];
-            rustix::fs::fgetxattr(file, name, &mut now[..]) == Ok(wanted.len()) && now == wanted
+            let mut current = vec![0; wanted.len()];
+            rustix::fs::fgetxattr(file, name, &mut current[..]) == Ok(wanted.len()) && current == wanted
         };
-        let xattrs = self.more.as_ref().map(|more| &more.xattrs);
+        let xattrs = self.more.as_ref().map(|extended| &extended.xattrs);
         let is_extra =
             |name: &[u8]| is_restored(name) && xattrs.is_none_or(|xattrs| xattrs.get(name).is_none());
         let flags = IFlags::from_bits_retain(self.flags) & IFlags::from_iter(FLAGS_SET);
         if !xattrs.is_none_or(|xattrs| xattrs.iter().all(has))
             || Handle::Open(file).names().split(|byte| *byte == 0).any(is_extra)
-            || !(flags.is_empty() || rustix::fs::ioctl_getflags(file).is_ok_and(|now| now.contains(flags)))
+            || !(flags.is_empty()
+                || rustix::fs::ioctl_getflags(file).is_ok_and(|current| current.contains(flags)))
         {
             return false;
         }
-        let (owned, mode) = self.as_settable(target);
-        let same_owner = owned.is_none_or(|owner| owner == (stat.st_uid, stat.st_gid));
+        let (intended_owner, mode) = self.as_settable(target);
+        let same_owner = intended_owner.is_none_or(|owner| owner == (stat.st_uid, stat.st_gid));
         same_owner && stat.st_mode & 0o7777 == mode && crate::files::lookup::times(stat).0 == self.mtime
     }
 
-    /// Whether nobody can read or write a file who may not do so once they are set. One that an earlier
-    /// restore left unfinished is private.
+    /// Whether every user who can now read or write the file may also do so with these attributes. A file that an
+    /// earlier restore left unfinished is private and passes.
     pub(crate) fn are_as_wide_as(&self, stat: &Stat, target: &Target) -> bool {
-        let (owned, mode) = self.as_settable(target);
+        let (intended_owner, mode) = self.as_settable(target);
         let others = stat.st_mode & 0o077;
         let is_private = others == 0 && stat.st_uid == target.uid;
-        let same_owner = owned.map_or(stat.st_uid == target.uid, |owner| {
+        let same_owner = intended_owner.map_or(stat.st_uid == target.uid, |owner| {
             owner == (stat.st_uid, stat.st_gid)
         });
         is_private || (same_owner && others & !mode == 0)
     }
 
-    /// The owner that is set, if any is, and the mode.
+    /// The owner that this process would set, if any, and the resulting mode.
     fn as_settable(&self, target: &Target) -> (Option<(u32, u32)>, u32) {
         let valid = self.uid != u32::MAX && self.gid != u32::MAX;
         let owner = target.owners.here(self.uid, self.gid);
@@ -417,13 +432,13 @@ impl Attributes {
         }
     }
 
-    /// Whether the entry now has the owner that it should have.
+    /// Changes the owner as far as permitted. Returns whether the entry now has its intended owner.
     fn give(
         &self,
         target: &Target,
         chown: impl Fn(Option<Uid>, Option<Gid>) -> rustix::io::Result<()>,
     ) -> rustix::io::Result<bool> {
-        // All bits set is no id, but "leave it" in the system call.
+        // An ID with all bits set means "unchanged" to `chown`.
         let valid = self.uid != u32::MAX && self.gid != u32::MAX;
         let (uid, gid) = target.owners.here(self.uid, self.gid);
         if target.is_root && valid {
@@ -432,12 +447,12 @@ impl Attributes {
                     target.owners.count(self.uid, self.gid);
                     return Ok(true);
                 }
-                // Root of a user namespace that does not have this id, or a file system without owners.
+                // The ID is not mapped in this user namespace, or the file system has no owners.
                 Err(errno) if errno == Errno::INVAL || is_refusal(errno) => {}
                 Err(errno) => return Err(errno),
             }
         }
-        // Anybody may choose among the groups of their own, and colleagues depend on it.
+        // Any user may choose one of their own groups, and other members of that group depend on it.
         let has_group =
             !target.is_root && valid && (chown(None, Some(Gid::from_raw(gid))).is_ok() || gid == target.gid);
         let same = has_group && uid == target.uid;
@@ -461,7 +476,7 @@ impl Attributes {
     }
 }
 
-/// Not allowed to this user, or not known to the file system.
+/// Whether the operation is denied to this user or unsupported by the file system.
 fn is_refusal(errno: Errno) -> bool {
     matches!(
         errno,
@@ -469,7 +484,7 @@ fn is_refusal(errno: Errno) -> bool {
     )
 }
 
-/// Sets a file's flags; says whether it has all of them now.
+/// Sets a file's inode flags. Returns whether it now has all of them.
 pub(super) fn set_flags(file: BorrowedFd<'_>, flags: u32) -> bool {
     let wanted = IFlags::from_bits_retain(flags);
     let wanted = FLAGS_SET.into_iter().filter(|flag| wanted.contains(*flag));
@@ -477,24 +492,24 @@ pub(super) fn set_flags(file: BorrowedFd<'_>, flags: u32) -> bool {
     if all.is_empty() {
         return true;
     }
-    let Ok(now) = rustix::fs::ioctl_getflags(file) else {
+    let Ok(current) = rustix::fs::ioctl_getflags(file) else {
         return false;
     };
-    if now.contains(all) || rustix::fs::ioctl_setflags(file, now | all).is_ok() {
+    if current.contains(all) || rustix::fs::ioctl_setflags(file, current | all).is_ok() {
         return true;
     }
-    // A file system that does not know one refuses all: those that it knows, one by one, what forbids
+    // A file system rejects the call if one flag is unsupported. Retry them individually, with the flags that forbid
     // further changes last.
-    let mut now = now;
+    let mut current = current;
     for flag in wanted {
-        if rustix::fs::ioctl_setflags(file, now | flag).is_ok() {
-            now |= flag;
+        if rustix::fs::ioctl_setflags(file, current | flag).is_ok() {
+            current |= flag;
         }
     }
-    now.contains(all)
+    current.contains(all)
 }
 
-/// Extended attributes that a restore sets and removes; others are labels that the system gives.
+/// Whether a restore sets and removes this extended attribute. Others are labels that the system assigns.
 fn is_restored(name: &[u8]) -> bool {
     name.starts_with(b"user.")
         || name.starts_with(b"trusted.")

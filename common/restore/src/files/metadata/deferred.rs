@@ -1,4 +1,5 @@
-//! What waits for the end of a restore, because something would be lost by it that the rest of the restore may fail to make up for.
+//! Renames and deletions that are deferred to the end of a restore, because they would lose data if the rest of the
+//! restore failed.
 
 use super::{
     attributes::set_flags,
@@ -23,75 +24,78 @@ use std::{
     os::fd::{AsFd as _, BorrowedFd},
 };
 
-/// Things that wait, at most.
+/// Maximum number of deferred items.
 const DEFERRED_MAX: usize = 100_000;
 
-/// Something under another name than its own.
+/// Why an entry currently has a temporary name.
 pub(crate) enum Waiting {
-    /// Of the snapshot, whole, with these flags to come: it takes its name when the directory that has it is deleted.
+    /// A completely restored entry, with the inode flags still to be set. It is renamed once the directory that
+    /// occupies its name is deleted.
     Replacement(u32),
-    /// What had the name of a directory of the snapshot: removed when everything is restored.
+    /// An existing entry that was renamed to make way for a directory of the snapshot. It is deleted once everything is
+    /// restored.
     Displaced,
-    /// A part of a file, of an earlier restore: removed unless this one goes on with it.
+    /// An incomplete file of an earlier restore. It is deleted unless this restore resumes it.
     Partial,
 }
 
 struct Item {
     what: Waiting,
-    /// Its name for now.
+    /// The entry's temporary name.
     now: Vec<u8>,
     /// Path in the snapshot.
     path: Vec<u8>,
 }
 
-/// By the way from the target to the name that they are about.
+/// The deferred items, keyed by their path relative to the target.
 #[derive(Default)]
 pub(crate) struct Deferred(Mutex<BTreeMap<Vec<u8>, Item>>);
 
 impl Deferred {
-    /// False when there are too many.
+    /// Defers an item. Returns false if there are too many.
     #[must_use]
-    pub(crate) fn add(&self, dir: &Dir, name: &[u8], now: &[u8], what: Waiting) -> bool {
+    pub(crate) fn add(&self, dir: &Dir, name: &[u8], current_name: &[u8], kind: Waiting) -> bool {
         let mut items = self.0.lock();
-        let has_room = items.len() < DEFERRED_MAX;
-        if has_room {
+        let has_capacity = items.len() < DEFERRED_MAX;
+        if has_capacity {
             items.insert(
                 dir.way_to(name),
                 Item {
-                    what,
-                    now: now.to_vec(),
+                    what: kind,
+                    now: current_name.to_vec(),
                     path: dir.path.path_of(name),
                 },
             );
         }
-        has_room
+        has_capacity
     }
 
-    /// A name in a directory has become free; `way` leads to it from the target.
-    pub(crate) fn vacated(&self, dir: BorrowedFd<'_>, way: &[u8], name: &[u8]) {
+    /// Called when `name` in `dir` has been deleted. Gives that name to the replacement that waits for it, if any.
+    pub(crate) fn vacated(&self, dir: BorrowedFd<'_>, relative_path: &[u8], name: &[u8]) {
         let mut items = self.0.lock();
         if let Some(Item {
             what: Waiting::Replacement(flags),
-            now,
+            now: current_name,
             ..
-        }) = items.get(way)
-            && fs::renameat(dir, &now[..], dir, name).is_ok()
+        }) = items.get(relative_path)
+            && fs::renameat(dir, &current_name[..], dir, name).is_ok()
         {
             if *flags != 0
                 && let Ok(file) = holdfast_fs::open_file(dir, name)
             {
                 set_flags(file.as_fd(), *flags);
             }
-            items.remove(way);
+            items.remove(relative_path);
         }
     }
 
-    /// Removes what made way, if the restore `is_whole`; otherwise says where it is.
-    pub(crate) fn drop_displaced(&self, target: &Target, is_whole: bool) {
-        self.0.lock().retain(|way, item| {
+    /// If the restore `succeeded`, deletes the displaced entries and incomplete files. Otherwise reports the names of
+    /// the displaced entries.
+    pub(crate) fn drop_displaced(&self, target: &Target, succeeded: bool) {
+        self.0.lock().retain(|relative_path, item| {
             match item.what {
                 Waiting::Replacement(_) => return true,
-                _ if is_whole && remove(target, way, &item.now) => {}
+                _ if succeeded && remove(target, relative_path, &item.now) => {}
                 Waiting::Partial => {}
                 Waiting::Displaced => {
                     let reason = format!(
@@ -106,10 +110,10 @@ impl Deferred {
         });
     }
 
-    /// Gives up what never got its name.
+    /// Deletes and reports the replacements that never got their final names.
     pub(crate) fn finish(&self, target: &Target) {
-        for (way, item) in std::mem::take(&mut *self.0.lock()) {
-            remove(target, &way, &item.now);
+        for (relative_path, item) in std::mem::take(&mut *self.0.lock()) {
+            remove(target, &relative_path, &item.now);
             target.add_problem(
                 item.path,
                 ErrorKind::Conflict,
@@ -119,12 +123,13 @@ impl Deferred {
     }
 }
 
-/// Removes `name` from the directory in which `way` ends; whether it is gone.
-fn remove(target: &Target, way: &[u8], name: &[u8]) -> bool {
-    let mut way = names(way);
-    way.pop();
+/// Removes `name` from the parent directory of `relative_path`. Returns whether the entry is gone.
+fn remove(target: &Target, relative_path: &[u8], name: &[u8]) -> bool {
+    let mut relative_path = names(relative_path);
+    relative_path.pop();
     let open = |root| {
-        way.iter()
+        relative_path
+            .iter()
             .try_fold(root, |dir: std::os::fd::OwnedFd, name| {
                 open_dir(dir.as_fd(), name)
             })

@@ -1,8 +1,8 @@
-//! Names of one file: the first that comes is made, the others become links to it.
+//! Restores hard links: the first name of a file is created normally, and later names are linked to it.
 //!
-//! What is linked to is never taken on trust: it is opened below the target, by single names and through no
-//! link, and must be the very inode that this restore made. Where linking fails, or the names' entries
-//! differ, a name gets a file of its own.
+//! The link source is never trusted by name. It is opened below the target without following symlinks, and must be the
+//! inode that this restore created. If linking fails, or the entries of two names differ, the name is restored as a
+//! separate file.
 
 use super::attributes::{Attributes, set_flags};
 use crate::{
@@ -25,14 +25,15 @@ use std::{
     time::Duration,
 };
 
-/// Files that further names are expected of, at most: some 50 MiB. Names of others get files of their own.
+/// Maximum number of files for which more links are expected (about 50 MiB). Links of other files are restored as
+/// separate files.
 const GROUPS_MAX: usize = 256 * 1024;
-/// Names that wait for the first one of their file, at most: each holds its directory open.
+/// Maximum number of links that wait for their first name to be created. Each keeps its directory open.
 const WAITING_MAX: usize = 128;
-/// How often a waiting dispatcher looks whether the restore was stopped.
+/// How often a waiting dispatcher checks whether the restore was cancelled.
 const LOOK_UP: Duration = Duration::from_millis(50);
 
-/// Tells one file of a snapshot from others.
+/// Identifies a file in a snapshot by its original device and inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct LinkKey {
     device: u64,
@@ -49,7 +50,7 @@ impl LinkKey {
     }
 }
 
-/// What all names of one file have in common, unless it changed between the looks at them.
+/// The properties that all links of a file share, unless the file changed while the backup visited them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Likeness {
     kind: std::mem::Discriminant<EntryKind>,
@@ -69,7 +70,7 @@ impl Likeness {
     }
 }
 
-/// Files of several names in one restore.
+/// Tracks the files with several hard links during one restore.
 #[derive(Default)]
 pub(crate) struct HardLinks {
     state: Mutex<State>,
@@ -79,31 +80,33 @@ pub(crate) struct HardLinks {
 #[derive(Default)]
 struct State {
     groups: HashMap<LinkKey, Group>,
-    /// Groups whose first name is on its way.
+    /// The number of groups whose first name is still being written.
     pending: usize,
-    /// Names that wait for theirs.
+    /// The number of links that wait for their first name.
     waiting: usize,
-    /// Names whose first one could not be made or linked to: each is to be made itself.
+    /// Links whose first name could not be created or linked to. Each must be restored again.
     again: Vec<(Arc<Dir>, Entry)>,
     is_full: bool,
 }
 
+/// The hard links of one file.
 struct Group {
     likeness: Likeness,
-    /// Names that have not been seen.
+    /// The number of links that have not been visited yet.
     left: u64,
     place: Place,
 }
 
+/// The state of a group's first name. While it is pending, it holds the links that wait for it.
 enum Place {
     Pending(Vec<(Arc<Dir>, Entry)>),
     Made(Arc<Made>),
 }
 
-/// Where the first name is, and what is there.
+/// The location and inode of a first name that has been created.
 struct Made {
     dir: Weak<Dir>,
-    /// Its path below the target, for when that directory is no longer open.
+    /// The path relative to the target, used when `dir` is no longer open.
     way: Vec<u8>,
     name: Vec<u8>,
     device: u64,
@@ -112,13 +115,13 @@ struct Made {
 }
 
 impl HardLinks {
-    /// Takes a name that is a further one of a file; gives back what is to be made.
-    /// Call [`Self::make_room`] before.
+    /// Links or queues an entry that is an additional link of a known file. Returns the entry if the caller must create
+    /// it. Call [`Self::wait_for_capacity`] first.
     pub(crate) fn admit(&self, dir: &Arc<Dir>, entry: Entry) -> Option<Entry> {
         let Some(key) = LinkKey::of(&entry) else {
             return Some(entry);
         };
-        let made = {
+        let source = {
             let mut state = self.state.lock();
             let state = &mut *state;
             let Some(group) = state.groups.get_mut(&key) else {
@@ -134,59 +137,59 @@ impl HardLinks {
                     state.waiting += 1;
                     return None;
                 }
-                Place::Made(made) => Arc::clone(made),
+                Place::Made(source) => Arc::clone(source),
             }
         };
-        let linked = made.link(dir, &entry).is_ok();
+        let linked = source.link(dir, &entry).is_ok();
         let mut state = self.state.lock();
         if !linked {
-            // What was made is gone, or is too far away: from now on this name is the first.
-            let gone = state.groups.remove(&key);
+            // The first name is gone or cannot be linked from here. This entry becomes the first name.
+            let previous = state.groups.remove(&key);
             let first = state.begin(key, dir, entry);
             drop(state);
             if let Some(Group {
-                place: Place::Made(made),
+                place: Place::Made(source),
                 ..
-            }) = gone
+            }) = previous
             {
-                made.set_flags(&dir.target);
+                source.set_flags(&dir.target);
             }
             return Some(first);
         }
         if state.groups.get(&key).is_some_and(|group| group.left == 0) {
             state.groups.remove(&key);
             drop(state);
-            made.set_flags(&dir.target);
+            source.set_flags(&dir.target);
         }
         None
     }
 
-    /// Whether there is room for one more name to wait.
+    /// Whether another link can be queued.
     pub(crate) fn has_room(&self) -> bool {
         self.state.lock().waiting < WAITING_MAX
     }
 
-    /// Waits until there is room for one more name to wait. What was begun must be on its way.
+    /// Blocks until another link can be queued. The files that were started must already be queued for the workers.
     pub(crate) fn make_room(&self, check: impl Fn() -> Result<()>) -> Result<()> {
         self.wait(check, |state| state.waiting < WAITING_MAX)
     }
 
-    /// Waits until no name waits any more; gives back those that are to be made themselves.
+    /// Blocks until no link is waiting, and returns the entries that must be restored again.
     pub(crate) fn settle(&self, check: impl Fn() -> Result<()>) -> Result<Vec<(Arc<Dir>, Entry)>> {
         self.wait(check, |state| state.pending == 0)?;
         Ok(std::mem::take(&mut self.state.lock().again))
     }
 
-    fn wait(&self, check: impl Fn() -> Result<()>, is_enough: impl Fn(&State) -> bool) -> Result<()> {
+    fn wait(&self, check: impl Fn() -> Result<()>, is_done: impl Fn(&State) -> bool) -> Result<()> {
         let mut state = self.state.lock();
-        while !is_enough(&state) {
+        while !is_done(&state) {
             check()?;
             self.changed.wait_for(&mut state, LOOK_UP);
         }
         Ok(())
     }
 
-    /// The first name is there, whole: `stat` is of what was made.
+    /// Records that a first name is complete, and creates the links that wait for it. `stat` describes the new file.
     pub(crate) fn made(
         &self,
         dir: &Arc<Dir>,
@@ -198,7 +201,7 @@ impl HardLinks {
         let Ok(stat) = stat else {
             return self.failed(key);
         };
-        let made = Arc::new(Made {
+        let source = Arc::new(Made {
             dir: Arc::downgrade(dir),
             way: dir.way_to(name),
             name: name.to_vec(),
@@ -216,14 +219,14 @@ impl HardLinks {
                 match &mut group.place {
                     Place::Pending(waiting) if !waiting.is_empty() => std::mem::take(waiting),
                     _ => {
-                        group.place = Place::Made(Arc::clone(&made));
-                        let is_whole = group.left == 0;
-                        if is_whole {
+                        group.place = Place::Made(Arc::clone(&source));
+                        let is_complete = group.left == 0;
+                        if is_complete {
                             state.groups.remove(&key);
                         }
                         state.pending -= 1;
                         self.changed.notify_all();
-                        if !is_whole {
+                        if !is_complete {
                             return;
                         }
                         break;
@@ -233,17 +236,17 @@ impl HardLinks {
             let count = waiting.len();
             let failed: Vec<_> = waiting
                 .into_iter()
-                .filter(|(dir, entry)| made.link(dir, entry).is_err())
+                .filter(|(dir, entry)| source.link(dir, entry).is_err())
                 .collect();
             let mut state = self.state.lock();
             state.waiting -= count;
             state.again.extend(failed);
             self.changed.notify_all();
         }
-        made.set_flags(&dir.target);
+        source.set_flags(&dir.target);
     }
 
-    /// The first name could not be made: the next that comes is the first.
+    /// Records that a first name could not be created. The next link becomes the first name.
     pub(crate) fn failed(&self, key: LinkKey) {
         let mut state = self.state.lock();
         if let Some(Group {
@@ -258,12 +261,12 @@ impl HardLinks {
         self.changed.notify_all();
     }
 
-    /// Sets the flags that had to wait for names which never came. Forgets everything.
+    /// Sets the flags that were deferred for links that never appeared, and clears the state.
     pub(crate) fn finish(&self, target: &Target) {
         let state = std::mem::take(&mut *self.state.lock());
         for group in state.groups.into_values() {
-            if let Place::Made(made) = group.place {
-                made.set_flags(target);
+            if let Place::Made(source) = group.place {
+                source.set_flags(target);
             }
         }
     }
@@ -280,7 +283,7 @@ impl State {
             }
             return alone(entry);
         }
-        let names = entry.attributes.as_ref().and_then(|more| more.hard_link);
+        let names = entry.attributes.as_ref().and_then(|attrs| attrs.hard_link);
         let group = Group {
             likeness: Likeness::of(&entry),
             left: names.map_or(0, |link| link.names.saturating_sub(1)),
@@ -292,7 +295,7 @@ impl State {
     }
 }
 
-/// The entry as one of a file with a single name.
+/// The entry without its hard link attribute.
 fn alone(mut entry: Entry) -> Entry {
     if let Some(mut attributes) = entry.attributes.take() {
         attributes.hard_link = None;
@@ -302,7 +305,7 @@ fn alone(mut entry: Entry) -> Entry {
 }
 
 impl Made {
-    /// Opens what was made, and nothing else that may be there meanwhile.
+    /// Opens the created file. Fails if another file has taken its name.
     fn open(&self, target: &Target, flags: OFlags) -> rustix::io::Result<OwnedFd> {
         let file = match self.dir.upgrade() {
             Some(dir) => open_below(dir.fd(), &self.name, flags, Mode::empty())?,
@@ -318,17 +321,17 @@ impl Made {
 
     fn add_name(&self, dir: &Dir, entry: &Entry) -> rustix::io::Result<()> {
         let target = &dir.target;
-        let made = self.open(target, OFlags::PATH)?;
+        let source = self.open(target, OFlags::PATH)?;
         let temporary = target.replace.then(|| target.temporary_name());
-        let now = temporary.as_deref().unwrap_or(&entry.name);
-        // By the handle: a name could lead elsewhere by now. Only root may without the way over /proc.
-        fs::linkat(&made, c"", dir.fd(), now, AtFlags::EMPTY_PATH).or_else(|_| {
-            let way = join_path(b"/proc/self/fd", made.as_raw_fd().to_string().as_bytes());
-            fs::linkat(CWD, way, dir.fd(), now, AtFlags::SYMLINK_FOLLOW)
+        let current_name = temporary.as_deref().unwrap_or(&entry.name);
+        // Link by descriptor, because the name may refer to another file by now. Only root can do that without `/proc`.
+        fs::linkat(&source, c"", dir.fd(), current_name, AtFlags::EMPTY_PATH).or_else(|_| {
+            let proc_path = join_path(b"/proc/self/fd", source.as_raw_fd().to_string().as_bytes());
+            fs::linkat(CWD, proc_path, dir.fd(), current_name, AtFlags::SYMLINK_FOLLOW)
         })?;
         if let Some(temporary) = &temporary {
             let renamed = dir.settle(Some(temporary), &entry.name, self.flags);
-            // Renaming to another name of the same file succeeds and does nothing.
+            // Renaming onto another link of the same file succeeds but leaves the temporary name in place.
             if renamed != Ok(&temporary[..]) {
                 let _ = fs::unlinkat(dir.fd(), &temporary[..], AtFlags::empty());
             }
@@ -337,14 +340,14 @@ impl Made {
         Ok(())
     }
 
-    /// Gives what was made a further name, unless it has that already.
+    /// Creates a hard link to the file, unless that link already exists.
     fn link(&self, dir: &Dir, entry: &Entry) -> rustix::io::Result<()> {
         let target = &dir.target;
-        let there = target
+        let existing = target
             .rewrite
             .then(|| crate::files::lookup::stat(dir.fd(), &entry.name))
             .flatten();
-        if there.is_some_and(|there| (there.st_dev, there.st_ino) == (self.device, self.inode)) {
+        if existing.is_some_and(|existing| (existing.st_dev, existing.st_ino) == (self.device, self.inode)) {
             target.counts.bytes_kept.fetch_add(entry.size(), Relaxed);
         } else {
             self.add_name(dir, entry)?;
@@ -362,7 +365,7 @@ impl Made {
         Ok(())
     }
 
-    /// Sets the flags, now that no further name is to come.
+    /// Sets the inode flags, now that no more links will be created.
     fn set_flags(&self, target: &Target) {
         if self.flags == 0 {
             return;

@@ -1,5 +1,7 @@
-//! Whom restored things belong to. Accounts go by their names, as with `tar` and `rsync`: another host gives them other
-//! numbers. Who has no name here keeps the number, which is told, since it may be somebody else's.
+//! Maps the owners in a snapshot to the IDs of this host.
+//!
+//! Accounts are matched by name, as `tar` and `rsync` do, because hosts assign different IDs. An owner without a local
+//! account keeps the numeric ID. That is reported, because the ID may belong to another account.
 
 use crate::{
     BlobOpener, Snapshot,
@@ -16,20 +18,20 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// How the owners of a snapshot are found on this host.
+/// How the owners in a snapshot are mapped to this host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Owners {
-    /// By their names. A restore that brings the accounts of its host along keeps their numbers.
+    /// By account name. A restore that includes the source host's account files keeps the numeric IDs.
     #[default]
     ByName,
-    /// By their numbers.
+    /// By numeric ID.
     ByNumber,
-    /// By their numbers, but for those whose new ones the caller knows.
+    /// By numeric ID, except for one user and one group whose new IDs the caller specifies.
     Renumbered(Renumbered),
 }
 
-/// A user and a group that have other numbers here than where a snapshot was made: each the old and the new one. By default
-/// nobody has.
+/// A user and a group whose IDs on this host differ from those in the snapshot, each as `(old, new)`. The default
+/// changes nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Renumbered {
     /// The user.
@@ -38,24 +40,25 @@ pub struct Renumbered {
     pub gid: (u32, u32),
 }
 
-/// Those owners of a snapshot who are not simply the same here.
+/// The owners in a snapshot that have a different ID on this host, or whose mapping is uncertain.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerMap {
     users: Known,
     groups: Known,
 }
 
+/// Maps the user or group IDs of a snapshot. IDs without an entry are unchanged.
 #[derive(Debug, Default)]
 struct Known(HashMap<u32, Here>);
 
-/// What an owner is here.
+/// The local ID of an owner.
 #[derive(Debug)]
 struct Here {
     id: u32,
     doubt: Option<Doubt>,
 }
 
-/// Names that do not fit; empty where there is none.
+/// An ID whose name in the snapshot differs from its local name. A missing name is empty.
 #[derive(Debug)]
 struct Doubt {
     name: Vec<u8>,
@@ -65,81 +68,81 @@ struct Doubt {
 
 impl Known {
     fn one((old, new): (u32, u32)) -> Self {
-        let here = Here { id: new, doubt: None };
-        Self((old != new).then_some((old, here)).into_iter().collect())
+        let local = Here { id: new, doubt: None };
+        Self((old != new).then_some((old, local)).into_iter().collect())
     }
 
-    /// Root is root everywhere, and nobody else becomes it.
+    /// Maps IDs by account name. ID 0 is never remapped, and no other ID is mapped to it.
     fn by_name<'s>(recorded: impl Iterator<Item = (u32, &'s [u8])>, accounts: &Accounts) -> Self {
-        let mut known = HashMap::new();
+        let mut mapping = HashMap::new();
         let mut named = HashSet::from([0]);
-        let doubt = |name: &[u8], here: Option<&[u8]>| {
+        let mismatch = |name: &[u8], local: Option<&[u8]>| {
             Some(Doubt {
                 name: name.to_vec(),
-                here: here.unwrap_or_default().to_vec(),
+                here: local.unwrap_or_default().to_vec(),
                 entries: AtomicU64::new(0),
             })
         };
         for (id, name) in recorded.filter(|(id, _)| *id != 0) {
             named.insert(id);
-            let here = match accounts.number(name).filter(|here| *here != 0) {
-                Some(here) if here == id => continue,
-                Some(here) => Here {
-                    id: here,
+            let local = match accounts.number(name).filter(|local| *local != 0) {
+                Some(local) if local == id => continue,
+                Some(local) => Here {
+                    id: local,
                     doubt: None,
                 },
                 None => Here {
                     id,
-                    doubt: doubt(name, accounts.name(id)),
+                    doubt: mismatch(name, accounts.name(id)),
                 },
             };
-            known.insert(id, here);
+            mapping.insert(id, local);
         }
-        // A number that was nobody's there, and is somebody's here.
-        for (id, here) in accounts.iter().filter(|(id, _)| !named.contains(id)) {
-            let doubt = doubt(b"", Some(here));
-            known.insert(id, Here { id, doubt });
+        // An ID that had no name on the source host, but belongs to an account on this one.
+        for (id, local) in accounts.iter().filter(|(id, _)| !named.contains(id)) {
+            let mismatch = mismatch(b"", Some(local));
+            mapping.insert(id, Here { id, doubt: mismatch });
         }
-        Self(known)
+        Self(mapping)
     }
 
     fn here(&self, id: u32) -> u32 {
-        self.0.get(&id).map_or(id, |here| here.id)
+        self.0.get(&id).map_or(id, |local| local.id)
     }
 
-    /// Whether someone in doubt has a name in the snapshot.
+    /// Whether an ID with a name mismatch has a name in the snapshot.
     fn has_name(&self, id: u32) -> bool {
-        let doubt = self.0.get(&id).and_then(|here| here.doubt.as_ref());
-        doubt.is_some_and(|doubt| !doubt.name.is_empty())
+        let mismatch = self.0.get(&id).and_then(|local| local.doubt.as_ref());
+        mismatch.is_some_and(|mismatch| !mismatch.name.is_empty())
     }
 
     fn count(&self, id: u32) {
-        if let Some(Doubt { entries, .. }) = self.0.get(&id).and_then(|here| here.doubt.as_ref()) {
+        if let Some(Doubt { entries, .. }) = self.0.get(&id).and_then(|local| local.doubt.as_ref()) {
             entries.fetch_add(1, Relaxed);
         }
     }
 
     fn in_doubt(&self, is_group: bool) -> impl Iterator<Item = OwnerInDoubt> {
-        let doubts = self
+        let mismatches = self
             .0
             .iter()
-            .filter_map(|(id, here)| Some((*id, here.doubt.as_ref()?)));
-        doubts.map(move |(id, doubt)| OwnerInDoubt {
+            .filter_map(|(id, local)| Some((*id, local.doubt.as_ref()?)));
+        mismatches.map(move |(id, mismatch)| OwnerInDoubt {
             is_group,
             id,
-            name: doubt.name.clone(),
-            here: doubt.here.clone(),
-            entries: doubt.entries.load(Relaxed),
+            name: mismatch.name.clone(),
+            here: mismatch.here.clone(),
+            entries: mismatch.entries.load(Relaxed),
         })
     }
 }
 
 impl OwnerMap {
-    /// Finds out who the owners of a snapshot are where it is restored to: in `target`, if that is there.
+    /// Builds the map for a restore. `target` is the target directory, if it exists.
     pub(crate) fn find(
         opener: &mut BlobOpener,
         snapshot: &Snapshot,
-        parts: &[Part<'_>],
+        selected_trees: &[Part<'_>],
         target: Option<BorrowedFd<'_>>,
         options: &RestoreOptions,
     ) -> Self {
@@ -149,7 +152,7 @@ impl OwnerMap {
                 users: Known::one(uid),
                 groups: Known::one(gid),
             },
-            Owners::ByName if brings_accounts(opener, snapshot, parts, options) => Self::default(),
+            Owners::ByName if brings_accounts(opener, snapshot, selected_trees, options) => Self::default(),
             Owners::ByName => {
                 let sealed = &snapshot.root().sealed;
                 let (users, groups) = accounts(target.filter(|_| options.layout == Layout::Paths));
@@ -161,89 +164,90 @@ impl OwnerMap {
         }
     }
 
-    /// Whom something belongs to here.
+    /// The local user and group IDs for an owner in the snapshot.
     pub(crate) fn here(&self, uid: u32, gid: u32) -> (u32, u32) {
         (self.users.here(uid), self.groups.here(gid))
     }
 
-    /// Counts something that belongs to them.
+    /// Counts an entry with this owner, for the report of uncertain mappings.
     pub(crate) fn count(&self, uid: u32, gid: u32) {
         self.users.count(uid);
         self.groups.count(gid);
     }
 
-    /// An access control list with the numbers that its users and groups have here.
+    /// Rewrites an ACL with the local IDs of its users and groups.
     pub(super) fn list(&self, list: &[u8]) -> Vec<u8> {
         acl::renumbered(list, |named| {
-            let (known, id) = match named {
+            let (id_map, id) = match named {
                 Named::User(id) => (&self.users, id),
                 Named::Group(id) => (&self.groups, id),
             };
-            // The first release recorded no names of those who only stand in a list.
-            if known.has_name(id) {
-                known.count(id);
+            // The first release did not record names for IDs that occur only in ACLs.
+            if id_map.has_name(id) {
+                id_map.count(id);
             }
-            known.here(id)
+            id_map.here(id)
         })
     }
 
-    /// Owners that were met and are not known here as they were there, the most frequent first.
+    /// The restored owners whose names do not match this host's accounts, most frequent first.
     pub(crate) fn in_doubt(&self) -> Vec<OwnerInDoubt> {
         let all = self.users.in_doubt(false).chain(self.groups.in_doubt(true));
-        let mut met: Vec<OwnerInDoubt> = all.filter(|owner| owner.entries > 0).collect();
-        met.sort_by_key(|owner| (std::cmp::Reverse(owner.entries), owner.is_group, owner.id));
-        met
+        let mut restored: Vec<OwnerInDoubt> = all.filter(|owner| owner.entries > 0).collect();
+        restored.sort_by_key(|owner| (std::cmp::Reverse(owner.entries), owner.is_group, owner.id));
+        restored
     }
 }
 
-/// Whether the accounts of the snapshot's host are restored too, so that its numbers are right.
+/// Whether the restore includes the source host's account files, in which case the snapshot's IDs are correct.
 fn brings_accounts(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
-    parts: &[Part<'_>],
+    selected_trees: &[Part<'_>],
     options: &RestoreOptions,
 ) -> bool {
     let users = Accounts::USERS.as_bytes();
-    let way = names(users);
-    let holds_them = |part: &Part<'_>| {
-        let tree = names(&part.tree.path);
-        way.strip_prefix(&tree[..]).is_some_and(|below| {
+    let components = names(users);
+    let includes_passwd = |selected: &Part<'_>| {
+        let tree = names(&selected.tree.path);
+        components.strip_prefix(&tree[..]).is_some_and(|below| {
             let mut below = below.iter();
             below
-                .try_fold(part.wanted.clone(), |wanted, name| wanted.below(name))
+                .try_fold(selected.wanted.clone(), |wanted, name| wanted.below(name))
                 .is_some()
         })
     };
     options.layout == Layout::Paths
-        && parts.iter().any(holds_them)
+        && selected_trees.iter().any(includes_passwd)
         && snapshot.lookup_blocking(opener, users).is_ok()
 }
 
-/// Users and groups: those of the system that is mounted as the target, if there is one, or else this host's. A system's accounts are
-/// root's: in a directory of his own anybody could write whose files he would like to have.
+/// Reads the users and groups of the system that is mounted as the target, if any, and otherwise those of this host.
+/// The target's files count only if no other user can change them, because that user could otherwise choose to own any
+/// file.
 fn accounts(target: Option<BorrowedFd<'_>>) -> (Accounts, Accounts) {
-    let system = target
+    let etc = target
         .filter(is_of_system)
         .and_then(|target| open_dir(target, b"etc").ok())
         .filter(is_of_system);
-    let of_system = |name: &[u8]| {
-        let file = open_file(system.as_ref()?, name).ok()?;
+    let read_from_target = |name: &[u8]| {
+        let file = open_file(etc.as_ref()?, name).ok()?;
         Accounts::of(Some(file).filter(is_of_system)?).ok()
     };
-    if let (Some(users), Some(groups)) = (of_system(b"passwd"), of_system(b"group")) {
+    if let (Some(users), Some(groups)) = (read_from_target(b"passwd"), read_from_target(b"group")) {
         return (users, groups);
     }
-    let here = |path| {
+    let read_from_host = |path| {
         Accounts::read(path).unwrap_or_else(|error| {
             tracing::warn!(path, %error, "cannot read this host's accounts; owners are not mapped by name");
             Accounts::default()
         })
     };
-    (here(Accounts::USERS), here(Accounts::GROUPS))
+    (read_from_host(Accounts::USERS), read_from_host(Accounts::GROUPS))
 }
 
 fn is_of_system(file: &impl AsFd) -> bool {
-    rustix::fs::fstat(file).is_ok_and(|about| is_ours_alone(&about))
+    rustix::fs::fstat(file).is_ok_and(|stat| is_ours_alone(&stat))
 }
 
 #[cfg(test)]
@@ -262,29 +266,30 @@ mod tests {
             (5, b"admin"),
             (6, b"ben"),
         ];
-        let known = Known::by_name(recorded.into_iter(), &accounts);
-        let here: Vec<u32> = (0..10).map(|id| known.here(id)).collect();
-        assert_eq!(here, [0, 2, 2, 3, 4, 5, 1, 7, 8, 9]);
-        (0..10).for_each(|id| known.count(id));
-        known.count(9);
+        let id_map = Known::by_name(recorded.into_iter(), &accounts);
+        let local: Vec<u32> = (0..10).map(|id| id_map.here(id)).collect();
+        assert_eq!(local, [0, 2, 2, 3, 4, 5, 1, 7, 8, 9]);
+        (0..10).for_each(|id| id_map.count(id));
+        id_map.count(9);
         let map = OwnerMap {
-            users: known,
+            users: id_map,
             groups: Known::one((7, 8)),
         };
         assert_eq!(map.here(1, 7), (2, 8));
-        let told: Vec<_> = map
+        let reported: Vec<_> = map
             .in_doubt()
             .into_iter()
             .map(|owner| (owner.id, owner.name, owner.here))
             .collect();
-        let doubt = |id, name: &str, here: &str| (id, name.as_bytes().to_vec(), here.as_bytes().to_vec());
+        let mismatch =
+            |id, name: &str, local: &str| (id, name.as_bytes().to_vec(), local.as_bytes().to_vec());
         assert_eq!(
-            told,
+            reported,
             [
-                doubt(9, "", "new"),
-                doubt(2, "carl", "anna"),
-                doubt(4, "gone", ""),
-                doubt(5, "admin", "")
+                mismatch(9, "", "new"),
+                mismatch(2, "carl", "anna"),
+                mismatch(4, "gone", ""),
+                mismatch(5, "admin", "")
             ]
         );
     }
@@ -292,7 +297,7 @@ mod tests {
     #[test]
     fn on_the_same_host_nobody_has_another_number() {
         let accounts = Accounts::parse(b"root:x:0:\nben:x:1:\nanna:x:2:\n");
-        let known = Known::by_name(accounts.iter(), &accounts);
-        assert!(known.0.is_empty());
+        let id_map = Known::by_name(accounts.iter(), &accounts);
+        assert!(id_map.0.is_empty());
     }
 }

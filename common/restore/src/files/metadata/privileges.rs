@@ -1,50 +1,51 @@
-//! What of an entry gives rights on the host that it comes to: a program that runs as its owner, a file's capabilities, the way to a
-//! disk. In another host's snapshot they are the word of whoever controls that host.
+//! Strips privileges from restored entries: set-ID bits, file capabilities and device nodes. In another host's
+//! snapshot, they are under the control of whoever controls that host.
 
 use super::attributes::{CAPABILITY, SET_GROUP_ID, SET_USER_ID};
 use crate::files::dir::Dir;
 use holdfast_core::ErrorKind;
 use holdfast_repo::{Attributes, Entry, EntryKind};
 
-/// The entry as it comes back where they are left out: without them, or not at all if it is nothing else.
+/// For an unprivileged restore, returns the entry without its privileges, or `None` for a device. Omissions are
+/// reported.
 pub(crate) fn admit(dir: &Dir, mut entry: Entry) -> Option<Entry> {
     if !dir.target.unprivileged {
         return Some(entry);
     }
-    let note = |what: &str| {
+    let report = |description: &str| {
         let path = dir.path.path_of(&entry.name);
         dir.target
             .privileges_left
-            .add_text(path, ErrorKind::Denied, what.to_owned());
+            .add_text(path, ErrorKind::Denied, description.to_owned());
     };
     if matches!(
         entry.kind,
         EntryKind::CharDevice { .. } | EntryKind::BlockDevice { .. }
     ) {
-        note("device, skipped");
+        report("device, skipped");
         return None;
     }
     let is_file = matches!(entry.kind, EntryKind::File { .. });
-    let capable = entry
+    let with_capabilities = entry
         .attributes
         .as_deref()
-        .filter(|more| more.xattrs.get(CAPABILITY).is_some());
-    let left = [
+        .filter(|attrs| attrs.xattrs.get(CAPABILITY).is_some());
+    let stripped = [
         (is_file && entry.mode & SET_USER_ID != 0, "set-user-id"),
         (is_file && entry.mode & SET_GROUP_ID != 0, "set-group-id"),
-        (capable.is_some(), "capabilities"),
+        (with_capabilities.is_some(), "capabilities"),
     ];
-    let left: Vec<&str> = left
+    let stripped: Vec<&str> = stripped
         .into_iter()
-        .filter_map(|(is_left, what)| is_left.then_some(what))
+        .filter_map(|(is_present, description)| is_present.then_some(description))
         .collect();
-    if left.is_empty() {
+    if stripped.is_empty() {
         return Some(entry);
     }
-    note(&left.join(", "));
-    let rest = capable.map(without_capabilities);
-    if let Some(rest) = rest {
-        entry.attributes = rest.boxed();
+    report(&stripped.join(", "));
+    let remaining = with_capabilities.map(without_capabilities);
+    if let Some(remaining) = remaining {
+        entry.attributes = remaining.boxed();
     }
     if is_file {
         entry.mode &= !(SET_USER_ID | SET_GROUP_ID);
@@ -52,13 +53,13 @@ pub(crate) fn admit(dir: &Dir, mut entry: Entry) -> Option<Entry> {
     Some(entry)
 }
 
-fn without_capabilities(more: &Attributes) -> Attributes {
-    let others = more.xattrs.iter().filter(|(name, _)| *name != CAPABILITY);
+fn without_capabilities(attrs: &Attributes) -> Attributes {
+    let others = attrs.xattrs.iter().filter(|(name, _)| *name != CAPABILITY);
     let xattrs = others
         .map(|(name, value)| (name.to_vec(), value.to_vec()))
         .collect();
     Attributes {
         xattrs,
-        ..more.clone()
+        ..attrs.clone()
     }
 }

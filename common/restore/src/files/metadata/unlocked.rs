@@ -1,13 +1,14 @@
-//! A directory that forbids changes, by its mode or its flags, is opened for them as long as a restore needs that.
+//! Temporarily makes a directory or file writable if its mode or inode flags forbid a change that the restore needs.
 
 use crate::files::lookup;
 use rustix::fs::{self, IFlags, Mode, Timespec, Timestamps, UTIME_OMIT};
 use std::os::fd::BorrowedFd;
 
-/// Flags under which nothing is renamed or removed.
+/// The inode flags that prevent renaming and deleting.
 pub(crate) const PROTECTING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 
-/// What was lifted, to be put back. What fails here shows as the failure of the change itself.
+/// The original mode and flags, to be restored by `lock`. A failure to unlock surfaces as a failure of the change
+/// itself.
 #[derive(Default)]
 pub(crate) struct Unlocked {
     mode: Option<Mode>,
@@ -15,8 +16,8 @@ pub(crate) struct Unlocked {
 }
 
 impl Unlocked {
-    /// Lets its owner write to it. Flags are lifted only where the snapshot has such flags for it too (`recorded`): others were set
-    /// since, by somebody who wants it to stay as it is.
+    /// Makes a directory writable by its owner. Flags are lifted only if the snapshot has such flags too (`recorded`).
+    /// Otherwise they were set after the backup to protect the directory.
     pub(crate) fn dir(dir: BorrowedFd<'_>, recorded: u32) -> Self {
         let flags = Self::flags(dir, recorded).flags;
         let user = rustix::process::geteuid();
@@ -30,21 +31,21 @@ impl Unlocked {
         Self { mode, flags }
     }
 
-    /// Lifts the flags alone.
+    /// Lifts only the flags.
     pub(crate) fn flags(file: BorrowedFd<'_>, recorded: u32) -> Self {
-        let now = (recorded & PROTECTING.bits() != 0)
+        let current = (recorded & PROTECTING.bits() != 0)
             .then(|| fs::ioctl_getflags(file).ok())
             .flatten();
-        let lifted = |now: &IFlags| {
-            now.intersects(PROTECTING) && fs::ioctl_setflags(file, now.difference(PROTECTING)).is_ok()
+        let lifted = |current: &IFlags| {
+            current.intersects(PROTECTING) && fs::ioctl_setflags(file, current.difference(PROTECTING)).is_ok()
         };
         Self {
             mode: None,
-            flags: now.filter(lifted),
+            flags: current.filter(lifted),
         }
     }
 
-    /// Puts back what was lifted.
+    /// Restores the original mode and flags.
     pub(crate) fn lock(&self, file: BorrowedFd<'_>) {
         let mode = self.mode.map_or(Ok(()), |mode| fs::fchmod(file, mode));
         if let Err(errno) =
@@ -55,7 +56,8 @@ impl Unlocked {
     }
 }
 
-/// Changes what is in a directory that has its final attributes already, and leaves those as they are, its time too.
+/// Runs `change` in a directory that already has its final attributes, and preserves them, including its modification
+/// time.
 pub(crate) fn quietly<T>(dir: BorrowedFd<'_>, recorded: u32, change: impl FnOnce() -> T) -> T {
     let before = fs::fstat(dir).map(|stat| lookup::times(&stat).0);
     let unlocked = Unlocked::dir(dir, recorded);
@@ -71,7 +73,7 @@ pub(crate) fn quietly<T>(dir: BorrowedFd<'_>, recorded: u32, change: impl FnOnce
                 tv_nsec: mtime.nanos.into(),
             },
         };
-        // Where times cannot be set, that was counted when the directory was restored.
+        // A failure to set times was already counted when the directory was restored.
         let _ = fs::futimens(dir, &times);
     }
     unlocked.lock(dir);

@@ -1,4 +1,4 @@
-//! A directory as the plan sees it.
+//! The survey's view of a directory in the target, and cheap comparisons of its entries with the snapshot.
 
 use crate::{
     files::{lookup, name_collisions::Twins},
@@ -15,20 +15,20 @@ use std::{
     rc::Rc,
 };
 
-/// A directory of the snapshot, and its place in the target.
+/// A directory of the snapshot, and its counterpart in the target.
 pub(super) struct Node {
-    /// Itself, or the nearest one above it that is there.
+    /// The directory itself, or its nearest existing ancestor.
     pub(super) nearest: Rc<OwnedFd>,
     pub(super) is_there: bool,
     pub(super) device: u64,
-    /// Why nothing can be made in it.
+    /// The error that prevents creating entries in it, if any.
     pub(super) refusal: Option<Errno>,
     pub(super) path: PathLink,
     pub(super) place: PathLink,
     pub(super) is_whole: bool,
     pub(super) twins: Option<RefCell<Twins>>,
     pub(super) leftovers: OnceCell<Vec<Vec<u8>>>,
-    /// Shared by all nodes, which counts them.
+    /// Shared by all directories, so that its reference count is the number of open ones.
     pub(super) open: Rc<()>,
 }
 
@@ -37,8 +37,8 @@ impl Node {
         self.is_there.then(|| self.nearest.as_fd())
     }
 
-    /// A directory in it that is yet to be made.
-    pub(super) fn absent(&self, name: &[u8], is_whole: bool) -> Self {
+    /// Describes a subdirectory that does not exist yet.
+    pub(super) fn absent(&self, name: &[u8], is_fully_selected: bool) -> Self {
         Self {
             nearest: Rc::clone(&self.nearest),
             is_there: false,
@@ -46,7 +46,7 @@ impl Node {
             refusal: self.refusal,
             path: self.path.below(name),
             place: self.place.below(name),
-            is_whole,
+            is_whole: is_fully_selected,
             twins: self.twins.as_ref().map(|_| RefCell::default()),
             leftovers: OnceCell::new(),
             open: Rc::clone(&self.open),
@@ -54,23 +54,24 @@ impl Node {
     }
 }
 
-/// Whether it is the same as far as that shows without reading a file.
-pub(super) fn looks_same(dir: &Node, entry: &Entry, there: &Stat) -> bool {
-    match (&entry.kind, lookup::kind(there)) {
+/// Whether an existing entry appears identical, without reading file content.
+pub(super) fn looks_same(dir: &Node, entry: &Entry, existing: &Stat) -> bool {
+    match (&entry.kind, lookup::kind(existing)) {
         (EntryKind::File { size, .. }, FileType::RegularFile) => {
-            u64::try_from(there.st_size) == Ok(*size) && lookup::times(there).0 == entry.mtime
+            u64::try_from(existing.st_size) == Ok(*size) && lookup::times(existing).0 == entry.mtime
         }
         (EntryKind::Symlink { target }, FileType::Symlink) => {
             fs::readlinkat(&*dir.nearest, &entry.name[..], Vec::new())
-                .is_ok_and(|now| now.as_bytes() == target)
+                .is_ok_and(|current| current.as_bytes() == target)
         }
         (EntryKind::Fifo, FileType::Fifo) => true,
         (EntryKind::CharDevice { rdev }, FileType::CharacterDevice)
-        | (EntryKind::BlockDevice { rdev }, FileType::BlockDevice) => there.st_rdev == *rdev,
+        | (EntryKind::BlockDevice { rdev }, FileType::BlockDevice) => existing.st_rdev == *rdev,
         _ => false,
     }
 }
 
+/// Whether an existing entry is immutable or append-only.
 pub(super) fn is_protected(dir: &Node, name: &[u8]) -> bool {
     let found = fs::statx(&*dir.nearest, name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::TYPE);
     found.is_ok_and(|found| {

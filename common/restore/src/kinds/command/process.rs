@@ -23,7 +23,7 @@ use tokio::{io::AsyncReadExt as _, net::unix::pipe::Receiver, runtime::Runtime};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between SIGTERM and SIGKILL. It leaves time for a post-hook when the agent stops.
 const TERMINATION_GRACE: Duration = Duration::from_secs(3);
-/// How much of the end of a command's messages is kept. This is also the capacity of a pipe.
+/// Maximum number of bytes kept from the end of a command's messages. This is also the capacity of a pipe.
 const MESSAGES_MAX: usize = 64 << 10;
 /// How long a background process may keep the output of a finished command open without writing to it.
 const BACKGROUND_IDLE_MAX: Duration = Duration::from_secs(30);
@@ -243,7 +243,8 @@ impl Process {
         Err(self.error(kind, &reason))
     }
 
-    /// Does not reap the command, so that its group ID cannot be reused before the group is signalled.
+    /// The exit status, if the command has exited. Does not reap the command, so that its group ID cannot be reused
+    /// before the group is signalled.
     fn status(&self) -> io::Result<Option<WaitIdStatus>> {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         Ok(waitid(WaitId::Pid(self.group), options)?)
@@ -321,12 +322,13 @@ impl Drop for Process {
     }
 }
 
-/// Discards a byte of the pipe, so it is only for a command that has failed.
+/// Whether the pipe is empty but still open for writing. It may discard a byte, so use it only after the command has
+/// failed.
 fn has_writer(pipe: &Receiver) -> bool {
     rustix::io::read(pipe, &mut [0; 1][..]) == Err(rustix::io::Errno::AGAIN)
 }
 
-/// Closes the pipe at end of file. It never completes for a closed pipe.
+/// Reads from the pipe and closes it at end of file. Never completes if the pipe is already closed.
 async fn read_pipe(pipe: &mut Option<Receiver>, buffer: &mut [u8]) -> io::Result<usize> {
     let Some(receiver) = pipe else {
         return std::future::pending().await;

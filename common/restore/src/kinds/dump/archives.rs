@@ -94,14 +94,14 @@ fn download(job: &mut RestoreJob<'_>, source: &str) -> Result<PathBuf> {
     job.options.progress.add_totals(1, len);
     // The job's directory may be a path below /proc/self, which other programs cannot use.
     let dir = job.dir.canonicalize().map_err(failed("resolve", &job.dir))?;
-    let mut room = room_of(
+    let mut space = room_of(
         File::open(&dir).map_err(failed("open", &dir))?.as_fd(),
         dir.as_os_str().as_bytes(),
     );
-    room.written = len;
-    if room.is_exact && !room.is_enough() && !job.options.no_space_check {
+    space.written = len;
+    if space.is_exact && !space.is_enough() && !job.options.no_space_check {
         let message = format!(
-            "{room}; free some space, change TMPDIR or scratch in agent.toml, or use --no-space-check"
+            "{space}; free some space, change TMPDIR or scratch in agent.toml, or use --no-space-check"
         );
         return Err(DumpError::new(ErrorKind::NoSpace, message).into());
     }

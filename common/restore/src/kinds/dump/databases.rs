@@ -15,7 +15,7 @@ use holdfast_dump::{
 
 /// PostgreSQL truncates longer names, which could then denote another database.
 const NAME_LEN_MAX: usize = 63;
-/// The number of items that a message lists.
+/// Maximum number of items that a message lists.
 const LISTED_MAX: usize = 10;
 /// The start of the note about a database that was replaced.
 pub(super) const REPLACED_NOTE: &str = "the previous database";

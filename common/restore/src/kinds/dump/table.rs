@@ -51,7 +51,8 @@ impl PhysicalTableRestorer {
         Ok(report)
     }
 
-    /// Any role can look up a superuser, but one role's name must be known.
+    /// Connects to the scratch server as a superuser. Any role can look up a superuser's name, but the first login
+    /// needs a known role.
     fn connect_superuser(
         &self,
         job: &RestoreJob<'_>,
@@ -112,12 +113,12 @@ pub(super) fn from_dump(
     if manifest.content == Content::Data {
         return Err(DumpError::invalid("--table requires a dump that contains definitions").into());
     }
-    let mut used = manifest.databases.iter().filter(|database| !database.is_empty);
-    let only = used
+    let mut non_empty = manifest.databases.iter().filter(|database| !database.is_empty);
+    let only_database = non_empty
         .next()
-        .filter(|_| used.next().is_none())
+        .filter(|_| non_empty.next().is_none())
         .map(|database| database.name.as_str());
-    let (database, target) = connect_target(restorer, job, only, manifest.major)?;
+    let (database, target) = connect_target(restorer, job, only_database, manifest.major)?;
     let database = manifest.database(&database)?;
     let (_scratch, client) = restorer
         .start_scratch(job, dump, &[(database, SCRATCH_DATABASE)])
@@ -152,7 +153,7 @@ pub(super) fn from_dump(
 fn connect_target(
     restorer: &DumpRestorer,
     job: &RestoreJob<'_>,
-    only: Option<&str>,
+    only_database: Option<&str>,
     major: u32,
 ) -> Result<(String, Client)> {
     let mut server = restorer.target()?.clone();
@@ -160,7 +161,7 @@ fn connect_target(
         .options
         .database
         .as_deref()
-        .or(only)
+        .or(only_database)
         .or(server.database.as_deref());
     let source = source
         .ok_or(RestoreError::Invalid(

@@ -14,9 +14,9 @@ pub const RESERVED_DIR: &str = "/holdfast-git";
 pub const PATH: &str = "/holdfast-git/repositories.json";
 /// The mirrors of remote repositories.
 pub const REMOTES_DIR: &str = "/holdfast-git/remotes";
-/// Followed by the absolute path of an object directory that repositories borrow from.
+/// The prefix of borrowed object directories. It is followed by the absolute path of the directory.
 pub const ALTERNATES_DIR: &str = "/holdfast-git/alternates";
-/// The largest manifest.
+/// Maximum size of a manifest.
 pub const LEN_MAX: usize = 32 << 20;
 
 /// The repositories of a snapshot. All paths are paths in the snapshot.

@@ -32,7 +32,7 @@ const TERMINATE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// The largest output that is collected in memory: about 400,000 refs.
 const OUTPUT_LEN_MAX: u64 = 32 << 20;
-/// The part of Git's messages that an error quotes.
+/// Maximum number of bytes of Git's messages that an error quotes.
 const QUOTED_LEN_MAX: usize = 300;
 /// The shell's exit statuses for a program that cannot be executed or found.
 const NOT_EXECUTED: [i32; 2] = [126, 127];
@@ -56,7 +56,7 @@ pub struct Git {
     pub account: Option<RunAs>,
     /// The umask for new files.
     pub umask: u32,
-    /// The limit for each command.
+    /// The time limit for each command.
     pub timeout: Duration,
     /// Additional settings. They are passed in the environment, not as arguments.
     pub config: Vec<(String, String)>,
@@ -178,7 +178,10 @@ impl Git {
         loop {
             let status = (child.try_wait())
                 .map_err(|cause| error(ErrorKind::Io, format!("wait for {name}: {cause}")))?;
-            if (outputs.iter()).any(|file| file.metadata().is_ok_and(|about| about.len() > OUTPUT_LEN_MAX)) {
+            if (outputs.iter()).any(|file| {
+                file.metadata()
+                    .is_ok_and(|metadata| metadata.len() > OUTPUT_LEN_MAX)
+            }) {
                 let message = format!("{name} printed more than {} MiB", OUTPUT_LEN_MAX >> 20);
                 return Err(error(ErrorKind::TooLarge, message));
             }

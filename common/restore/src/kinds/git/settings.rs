@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, path::Path};
 
 /// The name of this source kind in documents, the catalog and snapshots.
 pub const KIND: &str = "git";
-/// The longest list of roots, remotes or excluded paths.
+/// Maximum number of roots, remotes or excluded paths.
 const LIST_MAX: usize = 256;
 
 /// Settings of a Git source. URLs and credentials are set in `agent.toml`.

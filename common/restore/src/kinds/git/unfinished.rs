@@ -5,7 +5,7 @@ use crate::{RestoreError, Result, kinds::owned_dir::Dir, restorer::RestoreJob};
 use holdfast_core::HasKind as _;
 use std::io::Read as _;
 
-/// Identifies the snapshot and the repositories that are being restored.
+/// The name of the marker file. Its content identifies the snapshot and the repositories that are being restored.
 const MARKER: &str = "holdfast-restore-unfinished";
 /// A new ext4 file system contains this directory.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -59,7 +59,8 @@ impl Marker {
         target.finish(None)
     }
 
-    /// Adds the next step to the error of a restore that has written files. Otherwise the marker is removed.
+    /// If the failed restore has written files, adds advice on how to resume to its error. Otherwise removes the
+    /// marker.
     pub fn explain(target: &Dir, cause: RestoreError) -> RestoreError {
         if is_unused(target).unwrap_or(false) && Self::remove(target).is_none() {
             return cause;
@@ -68,7 +69,7 @@ impl Marker {
         error(cause.kind(), format!("{cause}; {advice}"))
     }
 
-    /// Returns a note if the marker remains, for example in a read-only repository.
+    /// Removes the marker. Returns a note if that fails, for example in a read-only repository.
     pub fn remove(target: &Dir) -> Option<String> {
         let removed = target.remove(MARKER).and_then(|()| target.finish(None));
         let cause = removed.err()?;

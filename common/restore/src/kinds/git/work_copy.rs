@@ -112,7 +112,8 @@ impl<'p> WorkCopy<'p> {
         checked.map(drop).map_err(as_corrupt)
     }
 
-    /// Git uses absolute paths, and would report a repository that it cannot reach as corrupt.
+    /// Lets the unprivileged account reach the copy. Git uses absolute paths, and would report a repository that it
+    /// cannot reach as corrupt.
     fn grant_access(&self) -> Result<()> {
         let private = &self.private;
         if let Some(account) = self.git.account {
@@ -120,20 +121,22 @@ impl<'p> WorkCopy<'p> {
             rustix::fs::fchmod(&private.fd, Mode::RWXU | Mode::XGRP)
                 .map_err(private.error("change the mode of", ""))?;
         }
-        let place = holdfast_fs::place_of(&self.dir.fd).map_err(self.dir.error("resolve", ""))?;
-        match self.git.run(&["-C", &place.to_string_lossy(), "version"]) {
+        let real_path = holdfast_fs::place_of(&self.dir.fd).map_err(self.dir.error("resolve", ""))?;
+        match self.git.run(&["-C", &real_path.to_string_lossy(), "version"]) {
             Err(cause) if cause.kind() == ErrorKind::Findings => Err(error(
                 ErrorKind::Denied,
                 format!(
                     "an unprivileged user cannot reach {}; allow all users to enter the directories above it, or change \
                      `scratch` in agent.toml or TMPDIR",
-                    place.display()
+                    real_path.display()
                 ),
             )),
             result => result.map(drop),
         }
     }
 
+    /// Replaces the repository's configuration, removes its references to other directories, and hands it to the
+    /// unprivileged account.
     fn isolate(&self) -> Result<()> {
         let dir = &self.dir;
         dir.remove("commondir")?;
@@ -226,7 +229,7 @@ fn safe_config(original: &str, is_partial_clone: bool) -> String {
     config
 }
 
-/// No other user can reach the tree, so its paths cannot change during the walk.
+/// Changes the owner recursively. No other user can reach the tree, so its paths cannot change during the walk.
 fn change_owner(top: PathBuf, account: RunAs) -> io::Result<()> {
     let mut pending = vec![top];
     while let Some(dir) = pending.pop() {

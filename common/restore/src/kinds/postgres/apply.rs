@@ -1,4 +1,5 @@
-//! Carries a restore of a cluster out: WAL, tablespaces, data directory, settings, labels, and the control file last.
+//! Executes a cluster restore, in this order: WAL, tablespaces, data directory, settings, label files, and finally the
+//! control file.
 
 use super::{
     Backup, DATA, Request, SavedConfig, TablespaceTarget, WAL,
@@ -36,37 +37,37 @@ use std::{
 /// The first version that has `summarize_wal`.
 const SUMMARIZES_WAL: u32 = 17;
 
-/// Something that the operator should know of a restored cluster.
+/// A notice for the operator about a restored cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
-    /// What is so.
+    /// The situation.
     pub text: String,
-    /// What can be done about it.
+    /// The suggested next step.
     pub next: String,
 }
 
-/// What became of it.
+/// The result of a cluster restore.
 #[derive(Debug, Clone)]
 pub struct PostgresReport {
-    /// What was placed, in all trees together.
+    /// The combined report of all trees.
     pub report: RestoreReport,
-    /// Whether a server starts from the directory. Not when something could not be restored, and not in a dry run.
+    /// Whether a server can start from the directory. False if anything could not be restored, and in a dry run.
     pub complete: bool,
-    /// What was decided.
+    /// The restore plan.
     pub plan: Plan,
-    /// Where the WAL is kept that lay in the directory before.
+    /// The directory to which the replaced cluster's WAL was moved.
     pub wal_aside: Option<PathBuf>,
-    /// The way to the target of a recovery.
+    /// The WAL that leads to the recovery target.
     pub way: Option<Way>,
-    /// Tablespaces that replay makes outside the data directory, or in a place that cannot be read.
+    /// Tablespaces that replay creates outside the data directory, or whose location cannot be read from the WAL.
     pub made_elsewhere: Vec<MadeTablespace>,
-    /// What was left out, kept aside or changed.
+    /// Notes on files that were omitted, moved aside or changed.
     pub notes: Vec<Note>,
     /// When the last transaction that the server replays was committed, if that is certain.
     pub last_commit_at: Option<UnixMillis>,
 }
 
-/// See [`super::restore`]; on a thread that may wait.
+/// The blocking implementation of [`super::restore`].
 pub(super) fn run(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
@@ -84,8 +85,8 @@ pub(super) fn run(
     if let Some(allowed) = &request.allowed {
         confine::check(allowed, &request.dir, &tablespaces, map.as_deref())?;
     }
-    let looked = inspect::look(request, &tablespaces)?;
-    let plan = plan::plan(&backup.manifest, request, tablespaces, &looked)?;
+    let target_state = inspect::look(request, &tablespaces)?;
+    let plan = plan::plan(&backup.manifest, request, tablespaces, &target_state)?;
     if plan.begin == Begin::Replace && backup.manifest.lacks_files(snapshot.root().clear.partial) {
         return Err(PostgresError::bad(
             "the backup could not read some files of the cluster, and an in-place restore would remove them: \
@@ -98,7 +99,7 @@ pub(super) fn run(
         Some(_) => OldWal::look(&plan, backup, request.allowed.as_ref())?,
         None => None,
     };
-    let way = match &request.recover_to {
+    let recovery_path = match &request.recover_to {
         Some(to) => Some(recovery::find(
             opener,
             backup,
@@ -108,40 +109,43 @@ pub(super) fn run(
         )?),
         None => None,
     };
-    if let (Some(way), Some(to)) = (&way, &request.recover_to)
+    if let (Some(recovery_path), Some(to)) = (&recovery_path, &request.recover_to)
         && !request.accept_loss
     {
-        loss::refuse_loss(&plan, way, to)?;
+        loss::refuse_loss(&plan, recovery_path, to)?;
     }
     let (owner, renumbered) = owner::of(snapshot, options.owners)?;
-    let mut work = Work {
+    let mut restore = Work {
         snapshot,
         backup,
         plan: &plan,
         options,
         request,
-        way: way.as_ref(),
+        way: recovery_path.as_ref(),
         owner,
-        notes: way.iter().flat_map(|way| way.notes.clone()).collect(),
+        notes: recovery_path
+            .iter()
+            .flat_map(|recovery_path| recovery_path.notes.clone())
+            .collect(),
         renumbered,
         report: RestoreReport::default(),
     };
     // A dry run lists missing content instead.
     let checks_content = plan.begin == Begin::Replace && !request.accept_loss && !options.dry_run;
     if request.checks_space || checks_content {
-        let counting = RestoreOptions {
+        let dry_run = RestoreOptions {
             dry_run: true,
             on_removal: OnRemoval::default(),
             progress: Arc::default(),
             ..options.clone()
         };
-        let mut counting = Work {
-            options: &counting,
-            ..work.clone()
+        let mut dry_run = Work {
+            options: &dry_run,
+            ..restore.clone()
         };
-        let coming = counting.coming(opener)?;
+        let required = dry_run.coming(opener)?;
         if checks_content
-            && counting
+            && dry_run
                 .report
                 .problems
                 .listed
@@ -156,66 +160,70 @@ pub(super) fn run(
             });
         }
         if request.checks_space {
-            space::check(coming, replaced(&plan)?)?;
+            space::check(required, replaced(&plan)?)?;
         }
     }
-    let (mut wal_aside, mut made_elsewhere, mut last_commit_at) = (None, Vec::new(), None);
+    let (mut wal_aside, mut wal_tablespaces, mut last_commit_at) = (None, Vec::new(), None);
     let mut is_intact = false;
     let complete = if options.dry_run {
-        work.preview(opener)?;
-        work.check_start(opener, old_wal.as_ref())?;
+        restore.preview(opener)?;
+        restore.check_start(opener, old_wal.as_ref())?;
         false
     } else {
-        let (saved, ahead) = work.prepare(opener, old_wal.as_ref())?;
-        let (site, phase) = Site::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
-        let separate = directory::separate(site.dir(), owner, request.allowed.as_ref());
+        let (saved_config, early_survey) = restore.prepare(opener, old_wal.as_ref())?;
+        let (locked_dir, phase) = Site::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
+        let separate_wal_dir = directory::separate(locked_dir.dir(), owner, request.allowed.as_ref());
         if phase == Phase::Aside {
-            wal_aside = work.set_aside(opener, &site, separate.as_ref(), old_wal.as_mut())?;
+            wal_aside =
+                restore.set_aside(opener, &locked_dir, separate_wal_dir.as_ref(), old_wal.as_mut())?;
         }
-        let wal = work.place_wal(opener, &site, separate, old_wal.as_ref())?;
-        let placed = || loss::survey_placed(&wal, &backup.manifest, work.way, || work.check_cancelled());
-        let survey = ahead.map_or_else(placed, Ok)?;
-        made_elsewhere.extend(wal_tablespaces::outside(&survey).cloned());
-        last_commit_at = loss::last_commit_at(&survey, &backup.manifest, work.way);
+        let wal = restore.place_wal(opener, &locked_dir, separate_wal_dir, old_wal.as_ref())?;
+        let survey_placed_wal =
+            || loss::survey_placed(&wal, &backup.manifest, restore.way, || restore.check_cancelled());
+        let survey = early_survey.map_or_else(survey_placed_wal, Ok)?;
+        wal_tablespaces.extend(wal_tablespaces::outside(&survey).cloned());
+        last_commit_at = loss::last_commit_at(&survey, &backup.manifest, restore.way);
         is_intact = survey.wal_break().is_none();
-        work.place(opener, &site, &survey)?;
-        let is_whole = work.report.problems.count == 0;
-        if is_whole {
-            let to = way.as_ref().map(|way| &way.recovery);
+        restore.place(opener, &locked_dir, &survey)?;
+        let is_complete = restore.report.problems.count == 0;
+        if is_complete {
+            let to = recovery_path
+                .as_ref()
+                .map(|recovery_path| &recovery_path.recovery);
             let limits = backup
                 .standby_limits()
                 .into_iter()
                 .chain(survey.limits())
                 .reduce(StandbyLimits::highest);
             let settings = Settings {
-                dir: site.dir(),
+                dir: locked_dir.dir(),
                 plan: &plan,
                 owner,
-                notes: &mut work.notes,
+                notes: &mut restore.notes,
             };
-            settings.write(saved.as_ref(), to, limits)?;
-            site.complete(&backup.label, map.as_deref(), &backup.control, owner, to)?;
+            settings.write(saved_config.as_ref(), to, limits)?;
+            locked_dir.complete(&backup.label, map.as_deref(), &backup.control, owner, to)?;
         }
-        is_whole
+        is_complete
     };
-    let Work { report, notes, .. } = work;
-    let way = way.map(|way| Way {
-        complete_at: way.complete_at.filter(|_| is_intact),
-        ..way
+    let Work { report, notes, .. } = restore;
+    let recovery_path = recovery_path.map(|recovery_path| Way {
+        complete_at: recovery_path.complete_at.filter(|_| is_intact),
+        ..recovery_path
     });
     Ok(PostgresReport {
         report,
         complete,
         plan,
         wal_aside,
-        way,
-        made_elsewhere,
+        way: recovery_path,
+        made_elsewhere: wal_tablespaces,
         notes,
         last_commit_at,
     })
 }
 
-/// What makes room for what comes.
+/// The existing files whose space the restore frees.
 fn replaced(plan: &Plan) -> Result<Replaced> {
     let dir = match plan.begin {
         Begin::Fresh => return Ok(Replaced::Nothing),
@@ -223,7 +231,7 @@ fn replaced(plan: &Plan) -> Result<Replaced> {
         Begin::Resume => target_dir::look(&plan.dir, None)?,
     };
     let phase = dir.map_or(Ok(None), |dir| Marker::phase_in(dir.as_fd()))?;
-    // From then on the WAL there is the restore's own.
+    // From this phase on, the WAL in the directory was written by the restore itself.
     Ok(if phase == Some(Phase::Place) {
         Replaced::FilesAndWal
     } else {
@@ -231,6 +239,7 @@ fn replaced(plan: &Plan) -> Result<Replaced> {
     })
 }
 
+/// The inputs and accumulated results of one cluster restore.
 #[derive(Clone)]
 struct Work<'w> {
     snapshot: &'w Snapshot,
@@ -253,18 +262,20 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// The last steps before the first write.
+    /// The last steps before the first write: reads the saved configuration and, if a cluster is replaced, checks the
+    /// WAL.
     fn prepare(
         &self,
         opener: &mut BlobOpener,
         old_wal: Option<&OldWal>,
     ) -> Result<(Option<SavedConfig>, Option<WalSurvey>)> {
         let saved = SavedConfig::read(opener, self.snapshot)?;
-        let ahead = (self.plan.begin == Begin::Replace).then(|| self.check_ahead(opener, old_wal));
-        Ok((saved, ahead.transpose()?))
+        let early_survey = (self.plan.begin == Begin::Replace).then(|| self.check_ahead(opener, old_wal));
+        Ok((saved, early_survey.transpose()?))
     }
 
-    /// Ends a dry run. Missing content is already in the report, and would only fail these steps with a vaguer message.
+    /// The final checks of a dry run. Missing content is already in the report, and would only fail these steps with a
+    /// vaguer message.
     fn check_start(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<()> {
         if self.report.problems.count == 0 {
             self.prepare(opener, old_wal)?;
@@ -273,7 +284,7 @@ impl Work<'_> {
         (tablespaces.chain([&self.plan.dir])).try_for_each(|dir| target_dir::check_writable(dir))
     }
 
-    /// Reads the WAL on the way before a cluster is given up for it.
+    /// Reads and checks the WAL to be replayed, before an existing cluster is overwritten.
     fn check_ahead(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<WalSurvey> {
         let wal = self.request.recover_to.as_ref().map(|to| WalSource {
             journal: &to.journal,
@@ -286,42 +297,49 @@ impl Work<'_> {
         Ok(survey)
     }
 
-    /// Keeps what only the replaced cluster has. Gives where its WAL is.
+    /// Moves aside the files that only the replaced cluster has. Returns the new location of its WAL.
     fn set_aside(
         &mut self,
         opener: &mut BlobOpener,
-        site: &Site,
+        locked_dir: &Site,
         separate: Option<&OwnedFd>,
         old_wal: Option<&mut OldWal>,
     ) -> Result<Option<PathBuf>> {
-        site.disable(self.plan)?;
-        let kept = user_files::set_aside(opener, self.snapshot, (site.dir(), &self.plan.dir), self.owner)?;
+        locked_dir.disable(self.plan)?;
+        let kept = user_files::set_aside(
+            opener,
+            self.snapshot,
+            (locked_dir.dir(), &self.plan.dir),
+            self.owner,
+        )?;
         self.notes.extend(kept);
-        if separate.is_none() && directory::is_link(site.dir()) {
+        if separate.is_none() && directory::is_link(locked_dir.dir()) {
             self.notes.push(Note {
                 text: "pg_wal is now a plain directory: its link did not point to a directory that belongs to the \
                      cluster's owner and that this restore may write to".into(),
                 next: "stop the server, move pg_wal to its disk, and link it again".into(),
             });
         }
-        let name = directory::set_aside(site.dir(), separate, self.owner)?;
+        let name = directory::set_aside(locked_dir.dir(), separate, self.owner)?;
         if let (Some(name), Some(old_wal)) = (&name, old_wal) {
-            old_wal.moved_to(directory::follow(site.dir(), name).map_err(failed("open", name.as_bytes()))?);
+            old_wal.moved_to(
+                directory::follow(locked_dir.dir(), name).map_err(failed("open", name.as_bytes()))?,
+            );
         }
-        site.note(Phase::Place)?;
+        locked_dir.note(Phase::Place)?;
         Ok(name.map(|name| self.plan.dir.join(name)))
     }
 
-    /// Fills `pg_wal`, and gives it.
+    /// Fills `pg_wal` and returns its handle.
     fn place_wal(
         &mut self,
         opener: &mut BlobOpener,
-        site: &Site,
+        locked_dir: &Site,
         separate: Option<OwnedFd>,
         old_wal: Option<&OldWal>,
     ) -> Result<OwnedFd> {
         let (is_separate, name) = (separate.is_some(), directory::NAME.as_bytes());
-        let wal = separate.map_or_else(|| files::make_dir(site.dir(), name), Ok)?;
+        let wal = separate.map_or_else(|| files::make_dir(locked_dir.dir(), name), Ok)?;
         directory::clear(wal.as_fd())?;
         files::make_dir(wal.as_fd(), directory::STATUS)?;
         let handle = files::open_dir(&wal, b"").map_err(failed("enter", name))?;
@@ -334,24 +352,24 @@ impl Work<'_> {
         Ok(wal)
     }
 
-    /// Places tablespaces and data directory, each through a handle of its own target.
-    fn place(&mut self, opener: &mut BlobOpener, site: &Site, survey: &WalSurvey) -> Result<()> {
+    /// Restores the tablespaces and the data directory, each through a handle of its own target.
+    fn place(&mut self, opener: &mut BlobOpener, locked_dir: &Site, survey: &WalSurvey) -> Result<()> {
         let (plan, owner) = (self.plan, self.owner);
-        let young = YoungTablespaces::check(plan, survey, self.request);
-        let accepted = loss::refuse_break(survey, self.request);
-        if (young.is_err() || accepted.is_err()) && plan.begin == Begin::Fresh {
-            site.withdraw()?;
+        let wal_tablespaces = YoungTablespaces::check(plan, survey, self.request);
+        let break_note = loss::refuse_break(survey, self.request);
+        if (wal_tablespaces.is_err() || break_note.is_err()) && plan.begin == Begin::Fresh {
+            locked_dir.withdraw()?;
         }
-        self.notes.extend(accepted?);
-        let young = young?;
+        self.notes.extend(break_note?);
+        let wal_tablespaces = wal_tablespaces?;
         let control = ControlFile::decode(&self.backup.control).map_err(|source| PostgresError::File {
             what: "the backup's pg_control".into(),
             source,
         })?;
-        // Before the links go by which they are known as this cluster's.
-        young.clear(&control.version.tablespace_directory())?;
-        let dir = Destination::handle(&plan.dir, site.handle()?);
-        site.link(&plan.tablespaces, owner)?;
+        // This must precede removing the links that identify these locations as this cluster's.
+        wal_tablespaces.clear(&control.version.tablespace_directory())?;
+        let dir = Destination::handle(&plan.dir, locked_dir.handle()?);
+        locked_dir.link(&plan.tablespaces, owner)?;
         for target in &plan.tablespaces {
             let handle = locked_data_dir::make(&target.dir, self.request.allowed.as_ref())?;
             let is_empty = files::is_empty_but(handle.as_fd(), b"");
@@ -365,18 +383,18 @@ impl Work<'_> {
             let destination = Destination::handle(&target.dir, handle);
             self.tablespace(opener, target, &destination)?;
         }
-        self.data(opener, &dir, user_files::kept_names(site.dir())?)?;
-        young.make(owner)
+        self.data(opener, &dir, user_files::kept_names(locked_dir.dir())?)?;
+        wal_tablespaces.make(owner)
     }
 
-    /// Bytes that come to each directory.
+    /// The number of bytes that each target directory receives.
     fn coming(&mut self, opener: &mut BlobOpener) -> Result<Vec<(PathBuf, u64)>> {
         let plan = self.plan;
-        let mut coming = Vec::with_capacity(1 + plan.tablespaces.len());
+        let mut required = Vec::with_capacity(1 + plan.tablespaces.len());
         for target in &plan.tablespaces {
             let before = self.report.bytes;
             self.tablespace(opener, target, &Destination::path(&target.dir))?;
-            coming.push((target.dir.clone(), self.report.bytes - before));
+            required.push((target.dir.clone(), self.report.bytes - before));
         }
         let before = self.report.bytes;
         let dir = Destination::path(&plan.dir);
@@ -385,24 +403,24 @@ impl Work<'_> {
         let wal_path = plan.dir.join(directory::NAME);
         self.wal(opener, &Destination::path(&wal_path))?;
         let segment = u64::from(self.backup.manifest.wal_segment_size.bytes());
-        let journal = self.way.map_or(0, |way| way.bytes);
+        let journal = self.way.map_or(0, |recovery_path| recovery_path.bytes);
         let wal = journal.saturating_add(segment.saturating_mul(SEGMENTS_SPARE));
-        let all = (self.report.bytes - before).saturating_add(wal);
-        let there = target_dir::look(&plan.dir, None)?;
-        match there
+        let total = (self.report.bytes - before).saturating_add(wal);
+        let data_dir = target_dir::look(&plan.dir, None)?;
+        match data_dir
             .and_then(|dir| directory::separate(dir.as_fd(), self.owner, self.request.allowed.as_ref()))
         {
-            Some(_) => coming.extend([(plan.dir.clone(), data), (wal_path, all - data)]),
-            None => coming.push((plan.dir.clone(), all)),
+            Some(_) => required.extend([(plan.dir.clone(), data), (wal_path, total - data)]),
+            None => required.push((plan.dir.clone(), total)),
         }
-        Ok(coming)
+        Ok(required)
     }
 
-    /// Counts all trees, and what would be removed.
+    /// The dry run: counts all trees and the files that would be deleted.
     fn preview(&mut self, opener: &mut BlobOpener) -> Result<()> {
         // WAL that was archived after a key rotation needs a newer key than the base backup.
-        if let (Some(way), Some(to)) = (self.way, &self.request.recover_to) {
-            for name in way
+        if let (Some(recovery_path), Some(to)) = (self.way, &self.request.recover_to) {
+            for name in recovery_path
                 .files
                 .iter()
                 .filter(|name| to.journal.files().contains_key(*name))
@@ -417,15 +435,15 @@ impl Work<'_> {
         }
         let dir = Destination::path(&plan.dir);
         let kept = match target_dir::look(&plan.dir, None)? {
-            Some(there) => user_files::kept_names(there.as_fd())?,
+            Some(data_dir) => user_files::kept_names(data_dir.as_fd())?,
             None => Vec::new(),
         };
         self.data(opener, &dir, kept)?;
         self.wal(opener, &Destination::path(&plan.dir.join(directory::NAME)))
     }
 
-    /// Other versions' directories may lie in a tablespace's location: only in what the snapshot has at its top is
-    /// removed what the snapshot lacks.
+    /// Restores one tablespace. Its location may also contain directories of other PostgreSQL versions, so files are
+    /// deleted only below the snapshot's own top-level entries.
     fn tablespace(
         &mut self,
         opener: &mut BlobOpener,
@@ -445,26 +463,26 @@ impl Work<'_> {
 
     fn data(&mut self, opener: &mut BlobOpener, to: &Destination, kept: Vec<Vec<u8>>) -> Result<()> {
         let mut options = self.options_of(DATA);
-        let way = |names: &[&[u8]]| names.iter().map(|name| name.to_vec()).collect::<Vec<_>>();
+        let components = |names: &[&[u8]]| names.iter().map(|name| name.to_vec()).collect::<Vec<_>>();
         options.except = vec![
-            way(&[marker::NAME.as_bytes()]),
-            way(&[holdfast_postgres::LOST_AND_FOUND]),
-            // It is made, and filled, by itself.
-            way(&[b"pg_wal"]),
-            // Whatever a snapshot holds there: it comes last or not at all.
-            way(&[b"global", b"pg_control"]),
-            way(&[b"global", CONTROL_ASIDE.as_bytes()]),
+            components(&[marker::NAME.as_bytes()]),
+            components(&[holdfast_postgres::LOST_AND_FOUND]),
+            // `pg_wal` is created and filled separately.
+            components(&[b"pg_wal"]),
+            // The control file is written last or not at all, regardless of what the snapshot has here.
+            components(&[b"global", b"pg_control"]),
+            components(&[b"global", CONTROL_ASIDE.as_bytes()]),
         ];
-        options.except.extend(kept.iter().map(|name| way(&[name])));
-        // Links that lead out of the directory are made by the plan alone.
+        options.except.extend(kept.iter().map(|name| components(&[name])));
+        // Only the plan creates links that lead out of the data directory.
         let links = self.backup.links.iter();
         options
             .except
-            .extend(links.map(|link| way(&[b"pg_tblspc", link])));
+            .extend(links.map(|link| components(&[b"pg_tblspc", link])));
         let planned = self.plan.tablespaces.iter().map(|target| target.oid.to_string());
         options
             .except
-            .extend(planned.map(|oid| way(&[b"pg_tblspc", oid.as_bytes()])));
+            .extend(planned.map(|oid| components(&[b"pg_tblspc", oid.as_bytes()])));
         options.delete = self.plan.begin != Begin::Fresh;
         self.tree(opener, to, &options)
     }
@@ -475,18 +493,19 @@ impl Work<'_> {
         self.tree(opener, to, &options)
     }
 
-    /// WAL from behind the backup, up to the target: from the archive, and what only the old cluster has.
+    /// Restores the WAL from the end of the backup to the target: from the archive, and from the replaced cluster if
+    /// only it has a segment.
     fn journal(
         &mut self,
         opener: &mut BlobOpener,
         wal: BorrowedFd<'_>,
         old_wal: Option<&OldWal>,
     ) -> Result<()> {
-        let (Some(way), Some(to)) = (self.way, &self.request.recover_to) else {
+        let (Some(recovery_path), Some(to)) = (self.way, &self.request.recover_to) else {
             return Ok(());
         };
         let (cancel, report) = (&self.options.cancel, &mut self.report);
-        let mut placed = |len| {
+        let mut count_file = |len| {
             if cancel.load(Relaxed) {
                 return Err(RestoreError::Interrupted);
             }
@@ -494,25 +513,28 @@ impl Work<'_> {
             report.bytes += len;
             Ok(())
         };
-        placement::place(opener, &to.journal, way, wal, &mut placed)?;
+        placement::place(opener, &to.journal, recovery_path, wal, &mut count_file)?;
         if let Some(old) = old_wal {
-            for timeline in &way.histories {
-                placed(old.copy_history(*timeline, wal)?)?;
+            for timeline in &recovery_path.histories {
+                count_file(old.copy_history(*timeline, wal)?)?;
             }
-            for segment in way.taken_over.iter() {
-                placed(old.copy(segment, wal)?)?;
+            for segment in recovery_path.taken_over.iter() {
+                count_file(old.copy(segment, wal)?)?;
             }
         }
         let manifest = &self.backup.manifest;
         if manifest.version >= SUMMARIZES_WAL {
-            for switch in &way.switches {
+            for switch in &recovery_path.switches {
                 placement::complete_timeline(*switch, manifest.wal_segment_size, wal)?;
             }
         }
-        way.part.map_or(Ok(()), |part| placement::cut(part, wal))
+        recovery_path
+            .part
+            .map_or(Ok(()), |part| placement::cut(part, wal))
     }
 
-    /// Always in place: the targets were looked at already, and the note lies in one of them.
+    /// The options for restoring one tree. They are always in place: the targets were already inspected, and one
+    /// contains the marker file.
     fn options_of(&self, path: &str) -> RestoreOptions {
         RestoreOptions {
             paths: Vec::new(),

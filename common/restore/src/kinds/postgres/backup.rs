@@ -1,4 +1,4 @@
-//! The backup in a snapshot: whether there is one, and its small files.
+//! Detects a PostgreSQL backup in a snapshot, and reads and validates its metadata files.
 
 use super::{BACKUP, DATA, Manifest, TABLESPACES, WAL};
 use crate::{BlobOpener, Result, Snapshot, error::postgres::PostgresError};
@@ -11,33 +11,34 @@ use holdfast_postgres::{
 };
 use holdfast_repo::EntryKind;
 
-/// Longest backup.json: thousands of tablespaces and damaged blocks.
+/// Maximum size of `backup.json`. It allows for thousands of tablespaces and damaged blocks.
 const MANIFEST_MAX: usize = 16 * 1024 * 1024;
 
-/// What a snapshot holds of a backup besides the files of the cluster, all of it checked.
+/// The validated metadata of a backup: everything in the snapshot except the cluster's own files.
 #[derive(Debug, Clone)]
 pub struct Backup {
-    /// What the agent says of it.
+    /// The agent's description of the backup.
     pub manifest: Manifest,
-    /// The server's label file, byte for byte.
+    /// The server's `backup_label`, byte for byte.
     pub(super) label: Vec<u8>,
-    /// The server's map of tablespaces, byte for byte; none when there were no tablespaces.
+    /// The server's `tablespace_map`, byte for byte. `None` if there were no tablespaces.
     pub(super) map: Option<Vec<u8>>,
-    /// `global/pg_control`, whose checksum held.
+    /// `global/pg_control`, with a valid checksum.
     pub(super) control: Vec<u8>,
-    /// OIDs under which the data directory has links to tablespaces.
+    /// The OIDs for which the data directory has tablespace symlinks.
     pub(super) links: Vec<Vec<u8>>,
-    /// It was taken from a standby: its last segment of WAL is whole up to the backup's end only.
+    /// Whether the backup was taken from a standby. Its last WAL segment is then valid only up to the end of the
+    /// backup.
     pub is_of_standby: bool,
-    /// How its timeline came to be, as its server had it; without branches where that is not known.
+    /// The history of the backup's timeline, as its server had it. It has no branches if it is unknown.
     pub(super) history: TimelineHistory,
 }
 
 impl Backup {
-    /// The PostgreSQL backup in a snapshot; none when it is a snapshot of something else.
+    /// Reads the PostgreSQL backup in a snapshot. Returns `None` for any other kind of snapshot.
     ///
     /// # Errors
-    /// `Unsupported` when a newer version made it, `Corrupt` when it contradicts itself; those of reading.
+    /// `Unsupported` if a newer version wrote it, `Corrupt` if it is inconsistent, or a read error.
     pub async fn find(snapshot: &Snapshot) -> Result<Option<Self>> {
         let this = snapshot.clone();
         snapshot
@@ -52,14 +53,14 @@ impl Backup {
         u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
     }
 
-    /// A transaction number that was not given out yet when the backup's last checkpoint began; with its epoch.
+    /// A transaction ID, with its epoch, that was not yet assigned when the backup's last checkpoint began.
     #[must_use]
     pub fn next_xid(&self) -> Option<u64> {
         let control = ControlFile::decode(&self.control).ok()?;
         Some(control.checkpoint.next_xid)
     }
 
-    /// The settings of which a server that replays its WAL needs at least as much as the origin had.
+    /// The settings that a server replaying this WAL must set at least as high as the original server did.
     #[must_use]
     pub fn standby_limits(&self) -> Option<StandbyLimits> {
         let control = ControlFile::decode(&self.control).ok()?;
@@ -114,7 +115,7 @@ impl Backup {
     }
 }
 
-/// Path of a tablespace's tree.
+/// The path of a tablespace's tree.
 pub(super) fn tree_of(oid: u32) -> String {
     format!("{TABLESPACES}/{oid}")
 }
@@ -127,7 +128,8 @@ fn has_tree(snapshot: &Snapshot, path: &str) -> bool {
         .any(|tree| tree.path == path.as_bytes() && is_dir(&tree.entry.kind))
 }
 
-/// Recovery begins where the label says: it must be of this backup too. Gives whether it is a standby's.
+/// Checks that the label, which determines where replay starts, belongs to this backup. Returns whether it is from a
+/// standby.
 fn check_label(bytes: &[u8], manifest: &Manifest) -> Result<bool, PostgresError> {
     let label =
         BackupLabel::parse(bytes, manifest.wal_segment_size).map_err(|source| PostgresError::File {
@@ -146,7 +148,7 @@ fn check_label(bytes: &[u8], manifest: &Manifest) -> Result<bool, PostgresError>
     Ok(label.from_standby)
 }
 
-/// The control file decides what a server makes of everything else: it must be of this backup.
+/// Checks that the control file, which determines how a server interprets all other files, belongs to this backup.
 fn check_control(bytes: &[u8], manifest: &Manifest) -> Result<(), PostgresError> {
     let control = ControlFile::decode(bytes).map_err(|source| PostgresError::File {
         what: "the backup's pg_control".into(),
@@ -171,17 +173,18 @@ fn check_control(bytes: &[u8], manifest: &Manifest) -> Result<(), PostgresError>
     Ok(())
 }
 
-/// Without all WAL from start to stop no server ever calls the files consistent.
+/// Checks that the snapshot has all WAL from the start to the end of the backup. A server needs it to reach
+/// consistency.
 fn check_wal(opener: &mut BlobOpener, snapshot: &Snapshot, manifest: &Manifest) -> Result<()> {
     let entries = snapshot.list_blocking(opener, WAL.as_bytes())?;
     let size = manifest.wal_segment_size;
     let needed = size.segments_between(manifest.timeline, manifest.start_lsn, manifest.stop_lsn);
     for segment in needed {
         let name = segment.to_string();
-        let is_there = |kind: &EntryKind| matches!(kind, EntryKind::File { size: len, .. } if *len == u64::from(size.bytes()));
-        // Names are in order, since directories are.
+        let is_full_segment = |kind: &EntryKind| matches!(kind, EntryKind::File { size: len, .. } if *len == u64::from(size.bytes()));
+        // Directory entries are sorted by name.
         let found = entries.binary_search_by(|found| found.entry.name[..].cmp(name.as_bytes()));
-        if !found.is_ok_and(|at| is_there(&entries[at].entry.kind)) {
+        if !found.is_ok_and(|at| is_full_segment(&entries[at].entry.kind)) {
             return Err(lacks(segment).into());
         }
     }

@@ -1,5 +1,7 @@
-//! A data directory with what its owner's server writes. That owner may put anything into it at any moment, while root looks: so
-//! nothing in it is reached by its path or through a link, and only the owner's own files are read, up to a length.
+//! Safe access to a data directory that belongs to another user.
+//!
+//! The owner can change its content at any moment while root reads it. Files are therefore never reached by an absolute
+//! path or through a symlink, only the owner's own files are read, and reads are limited in length.
 
 use super::{
     RunAs,
@@ -22,7 +24,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// One that is held open.
+/// An open data directory.
 #[derive(Debug)]
 pub struct DataDir {
     dir: OwnedFd,
@@ -31,17 +33,17 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens it.
+    /// Opens a data directory.
     ///
     /// # Errors
-    /// When it is not there.
+    /// If it does not exist.
     pub fn open(path: &Path) -> Result<Self> {
         let dir = target_dir::look(path, None)?;
         let dir = dir.ok_or_else(|| failed("open", path)(Errno::NOENT.into()))?;
-        let about = fs::fstat(&dir).map_err(|errno| failed("inspect", path)(errno.into()))?;
+        let stat = fs::fstat(&dir).map_err(|errno| failed("inspect", path)(errno.into()))?;
         let owner = RunAs {
-            uid: about.st_uid,
-            gid: about.st_gid,
+            uid: stat.st_uid,
+            gid: stat.st_gid,
         };
         Ok(Self {
             dir,
@@ -50,7 +52,7 @@ impl DataDir {
         })
     }
 
-    /// Its `pg_wal`, the one name that may be a link. There, too, only the owner's own files are read.
+    /// Opens `pg_wal`, the only entry that may be a symlink. There, too, only the owner's own files are read.
     pub(super) fn wal(&self) -> Result<Self> {
         let path = self.path.join(directory::NAME);
         let dir = directory::follow(self.dir.as_fd(), directory::NAME)
@@ -62,24 +64,24 @@ impl DataDir {
         })
     }
 
-    /// The same; errors name it by another path than the one by which it was reached.
+    /// Uses `path` in error messages instead of the path by which the directory was opened.
     #[must_use]
     pub fn shown_as(self, path: PathBuf) -> Self {
         Self { path, ..self }
     }
 
-    /// What a file in it is called in errors.
+    /// The path of a file in this directory, for error messages.
     pub(super) fn shown(&self, name: &str) -> String {
         self.path.join(name).display().to_string()
     }
 
-    /// Whom it belongs to.
+    /// The directory's owner.
     #[must_use]
     pub fn owner(&self) -> RunAs {
         self.owner
     }
 
-    /// The names in a directory of it.
+    /// Lists the names in a subdirectory.
     pub(super) fn names(&self, dir: &str) -> Result<Vec<String>> {
         let listed = files::open_dir(&self.dir, dir.as_bytes()).and_then(|dir| files::list(dir.as_fd()));
         let listed = listed.map_err(|errno| failed("list", &self.path.join(dir))(errno.into()))?;
@@ -87,15 +89,15 @@ impl DataDir {
         Ok(names.filter_map(std::result::Result::ok).collect())
     }
 
-    /// The first `max` bytes of a file; none where there is no file of that name.
+    /// Reads the first `max` bytes of a file. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// When something else has that name.
+    /// If the entry is not a regular file of the directory's owner.
     pub fn read(&self, name: &str, max: usize) -> Result<Option<Vec<u8>>> {
         self.read_from(name, |_| Ok(0), max as u64)
     }
 
-    /// The last `max` bytes of a file.
+    /// Reads the last `max` bytes of a file.
     pub(super) fn read_end(&self, name: &str, max: u64) -> Result<Option<Vec<u8>>> {
         self.read_from(name, |len| Ok(len.saturating_sub(max)), max)
     }
@@ -121,7 +123,7 @@ impl DataDir {
         Ok(Some(bytes))
     }
 
-    /// A file to read; none where there is none.
+    /// Opens a file for reading. Returns `None` if it does not exist.
     pub(super) fn file(&self, name: &str) -> Result<Option<File>> {
         let path = || self.path.join(name);
         let file = match open_file(&self.dir, name.as_bytes()) {
@@ -129,8 +131,8 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(failed("open", &path())(error)),
         };
-        let about = file.metadata().map_err(failed("inspect", &path()))?;
-        if about.uid() != self.owner.uid {
+        let metadata = file.metadata().map_err(failed("inspect", &path()))?;
+        if metadata.uid() != self.owner.uid {
             return Err(PostgresError::NotTheirs {
                 file: self.shown(name),
             }
@@ -139,10 +141,10 @@ impl DataDir {
         Ok(Some(file))
     }
 
-    /// Replaces a file by one of the owner's, whatever has its name.
+    /// Writes a file that belongs to the directory's owner, replacing the existing entry.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// If a file system operation fails.
     pub fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let owner = Owner {
             uid: self.owner.uid,
@@ -152,8 +154,8 @@ impl DataDir {
         files::write(self.dir.as_fd(), name.as_bytes(), bytes, owner)
     }
 
-    /// Refuses a directory in whose place somebody else than its owner may put another one: that would be started in its stead, and
-    /// as this one's owner.
+    /// Fails if another user could swap this directory for a different one, which would then be started as this
+    /// directory's owner.
     pub(super) fn refuse_replaceable(&self) -> Result<()> {
         const STICKY: u32 = 0o1000;
         if !rustix::process::geteuid().is_root() {
@@ -161,20 +163,20 @@ impl DataDir {
         }
         let failed = |errno: Errno| failed("inspect the parent of", &self.path)(errno.into());
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let mut about = fs::fstat(&self.dir).map_err(failed)?;
+        let mut current = fs::fstat(&self.dir).map_err(failed)?;
         let mut dir = fs::openat(&self.dir, "..", flags, Mode::empty()).map_err(failed)?;
         loop {
-            let above = fs::fstat(&dir).map_err(failed)?;
-            if (above.st_dev, above.st_ino) == (about.st_dev, about.st_ino) {
+            let parent = fs::fstat(&dir).map_err(failed)?;
+            if (parent.st_dev, parent.st_ino) == (current.st_dev, current.st_ino) {
                 return Ok(());
             }
-            let theirs = if [0, self.owner.gid].contains(&above.st_gid) {
+            let untrusted_write_bits = if [0, self.owner.gid].contains(&parent.st_gid) {
                 0o002
             } else {
                 0o022
             };
-            let is_safe = [0, self.owner.uid].contains(&above.st_uid)
-                && (above.st_mode & theirs == 0 || above.st_mode & STICKY != 0);
+            let is_safe = [0, self.owner.uid].contains(&parent.st_uid)
+                && (parent.st_mode & untrusted_write_bits == 0 || parent.st_mode & STICKY != 0);
             if !is_safe {
                 return Err(PostgresError::Replaceable {
                     dir: self.path.display().to_string(),
@@ -185,7 +187,7 @@ impl DataDir {
                 }
                 .into());
             }
-            about = above;
+            current = parent;
             dir = fs::openat(&dir, "..", flags, Mode::empty()).map_err(failed)?;
         }
     }
@@ -235,14 +237,14 @@ mod tests {
     #[test]
     fn nobody_else_may_put_another_cluster_in_its_place() {
         let temporary = tempfile::tempdir().unwrap();
-        let (above, path) = (
+        let (parent, path) = (
             temporary.path().join("above"),
             temporary.path().join("above/data"),
         );
         std::fs::create_dir_all(&path).unwrap();
         let is_refused = || DataDir::open(&path).unwrap().refuse_replaceable().is_err();
         assert!(!is_refused());
-        let mode = |mode| std::fs::set_permissions(&above, std::fs::Permissions::from_mode(mode)).unwrap();
+        let mode = |mode| std::fs::set_permissions(&parent, std::fs::Permissions::from_mode(mode)).unwrap();
         if chown(&path, Some(12_345), Some(12_345)).is_err() {
             return;
         }
@@ -253,7 +255,7 @@ mod tests {
             (0, 0o777, true),
             (0, 0o1777, false),
         ] {
-            chown(&above, Some(owner), Some(owner)).unwrap();
+            chown(&parent, Some(owner), Some(owner)).unwrap();
             mode(bits);
             assert_eq!(is_refused(), refused, "{owner} {bits:o}");
         }

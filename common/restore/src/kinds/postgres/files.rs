@@ -1,4 +1,4 @@
-//! Small files and names in directories that are held open, each durable when a call returns.
+//! Operations on small files and names, relative to open directories. Changes to files are durable when a call returns.
 
 use super::RunAs;
 use crate::{RestoreError, Result, path::shown};
@@ -14,20 +14,20 @@ use std::{
     os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
-/// At the top of a new file system, which counts as empty all the same.
+/// A new file system contains this directory, and still counts as empty.
 pub(super) const LOST_AND_FOUND: &[u8] = holdfast_postgres::LOST_AND_FOUND;
 
-/// Whom a cluster belongs to, and who besides may read it.
+/// The owner of a cluster, and whether its group may read it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Owner {
     pub(super) uid: u32,
     pub(super) gid: u32,
-    /// Servers start only from 0700 or, where initdb allowed the group, from 0750.
+    /// A server starts only with directory mode 0700, or 0750 if `initdb` allowed group access.
     pub(super) group_reads: bool,
 }
 
 impl Owner {
-    /// Whose the files really become: only root can give them away.
+    /// The effective owner of the restored files. Only root can assign them to another user.
     pub(super) fn run_as(self) -> RunAs {
         let (uid, gid) = match rustix::process::geteuid() {
             me if me.is_root() => (self.uid, self.gid),
@@ -44,7 +44,7 @@ impl Owner {
         Mode::from_raw_mode(if self.group_reads { 0o640 } else { 0o600 })
     }
 
-    /// Gives a file or directory to them; only root can.
+    /// Sets the mode of a file or directory and, if this process is root, its owner.
     pub(super) fn give(self, file: BorrowedFd<'_>, mode: Mode) -> rustix::io::Result<()> {
         if rustix::process::geteuid().is_root() {
             fs::fchown(file, Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)))?;
@@ -52,7 +52,7 @@ impl Owner {
         fs::fchmod(file, mode)
     }
 
-    /// The same for a link, which has no mode.
+    /// Sets the owner of a symlink, if this process is root. A symlink has no mode.
     pub(super) fn give_link(self, dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<()> {
         if !rustix::process::geteuid().is_root() {
             return Ok(());
@@ -62,29 +62,29 @@ impl Owner {
     }
 }
 
-/// An error of one name.
+/// Returns a function that converts an `Errno` into an error about `name`.
 pub(super) fn failed(doing: &'static str, name: &[u8]) -> impl FnOnce(Errno) -> RestoreError {
     let what = shown(name);
     move |errno| RestoreError::io(doing, what, errno)
 }
 
-/// Opens a directory by one name, never through a link.
-pub(super) fn open_dir(above: impl AsFd, name: &[u8]) -> rustix::io::Result<OwnedFd> {
-    open_below(above, name, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
+/// Opens a directory by a single name, never through a symlink.
+pub(super) fn open_dir(parent: impl AsFd, name: &[u8]) -> rustix::io::Result<OwnedFd> {
+    open_below(parent, name, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
 }
 
-/// The same, made first if it is absent.
-pub(super) fn make_dir(above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd> {
-    match fs::mkdirat(above, name, Mode::RWXU) {
+/// Like `open_dir`, but creates the directory if it is absent.
+pub(super) fn make_dir(parent: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd> {
+    match fs::mkdirat(parent, name, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(errno) => return Err(failed("create", name)(errno)),
     }
-    open_dir(above, name).map_err(failed("enter", name))
+    open_dir(parent, name).map_err(failed("enter", name))
 }
 
-/// Replaces a file so that there is either the old or the new one, whole.
+/// Replaces a file atomically.
 pub(super) fn write(dir: BorrowedFd<'_>, name: &[u8], bytes: &[u8], owner: Owner) -> Result<()> {
-    // Of the form of all temporary names, so that the next restore removes what this one leaves.
+    // Uses the common form of temporary names, so that the next restore removes a leftover.
     let temporary = format!(".holdfast-{}-0", SnapshotId::generate()).into_bytes();
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
     let file = open_below(dir, &temporary, flags, Mode::RUSR | Mode::WUSR).map_err(failed("create", name))?;
@@ -97,7 +97,7 @@ pub(super) fn write(dir: BorrowedFd<'_>, name: &[u8], bytes: &[u8], owner: Owner
         .and_then(|()| Ok(fs::renameat(dir, &temporary[..], dir, name)?))
         .and_then(|()| Ok(fs::fsync(dir)?));
     written.map_err(|source| {
-        // Best effort: the name is random, so a leftover is only untidy.
+        // Best effort: the name is random, so a leftover is harmless.
         let _ = fs::unlinkat(dir, &temporary[..], AtFlags::empty());
         RestoreError::Io {
             doing: "write",
@@ -107,31 +107,30 @@ pub(super) fn write(dir: BorrowedFd<'_>, name: &[u8], bytes: &[u8], owner: Owner
     })
 }
 
-/// Reads a regular file of at most `max` bytes; none when there is none, or it is longer.
+/// Reads a regular file of at most `max` bytes. Returns `None` if there is no such file or it is longer.
 pub(super) fn read(dir: BorrowedFd<'_>, name: &[u8], max: usize) -> Result<Option<Vec<u8>>> {
-    // NONBLOCK: whoever may write to the directory could have put a fifo there.
+    // `NONBLOCK`, because a user with write access to the directory could have put a FIFO there.
     let file = match open_below(dir, name, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()) {
         Ok(file) => File::from(file),
         Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR) => return Ok(None),
         Err(errno) => return Err(failed("open", name)(errno)),
     };
-    let reading = |source| RestoreError::Io {
+    let read_error = |source| RestoreError::Io {
         doing: "read",
         what: shown(name),
         source,
     };
-    if !file.metadata().map_err(reading)?.is_file() {
+    if !file.metadata().map_err(read_error)?.is_file() {
         return Ok(None);
     }
     let mut bytes = Vec::new();
     file.take(max as u64 + 1)
         .read_to_end(&mut bytes)
-        .map_err(reading)?;
+        .map_err(read_error)?;
     Ok((bytes.len() <= max).then_some(bytes))
 }
 
-/// Renames to a name that must be free, and syncs the directory. False when there is nothing to rename, or the name
-/// is taken.
+/// Renames without replacing, and syncs the directory. Returns false if `from` does not exist or `to` is taken.
 pub(super) fn rename_new(dir: BorrowedFd<'_>, from: &[u8], to: &[u8]) -> Result<bool> {
     match fs::renameat_with(dir, from, dir, to, RenameFlags::NOREPLACE) {
         Ok(()) => fs::fsync(dir)
@@ -142,7 +141,7 @@ pub(super) fn rename_new(dir: BorrowedFd<'_>, from: &[u8], to: &[u8]) -> Result<
     }
 }
 
-/// Removes a file if it is there, and syncs the directory.
+/// Removes a file if it exists, and syncs the directory.
 pub(super) fn remove(dir: BorrowedFd<'_>, name: &[u8]) -> Result<()> {
     match fs::unlinkat(dir, name, AtFlags::empty()) {
         Ok(()) => fs::fsync(dir).map_err(failed("sync the directory of", name)),
@@ -172,7 +171,7 @@ pub(super) fn list(dir: BorrowedFd<'_>) -> rustix::io::Result<Vec<(Vec<u8>, bool
     Ok(names)
 }
 
-/// Whether nothing is in a directory but perhaps that name.
+/// Whether a directory is empty, ignoring `name` and `lost+found`.
 pub(super) fn is_empty_but(dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<bool> {
     for entry in fs::Dir::read_from(dir)? {
         let entry = entry?;

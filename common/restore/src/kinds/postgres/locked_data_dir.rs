@@ -1,4 +1,5 @@
-//! The data directory while a cluster is restored to it: its note, what goes out of the way, and what comes last.
+//! Manages the data directory during a restore: locks it with a marker file, disables the cluster that is replaced, and
+//! writes the final files that let a server start.
 
 use super::{
     TablespaceTarget,
@@ -22,11 +23,11 @@ use std::{
     path::Path,
 };
 
-/// Where the control file of a cluster goes that is restored over; removed in the end.
+/// The temporary name of the replaced cluster's control file, which is removed when the restore completes.
 pub(super) const CONTROL_ASIDE: &str = "pg_control.before-restore";
 const CONTROL: &[u8] = b"pg_control";
 
-/// The data directory, held open, with a lock on its note.
+/// The open data directory, with a lock on its marker file.
 pub(super) struct Site {
     dir: OwnedFd,
     note: OwnedFd,
@@ -34,10 +35,10 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Makes the directory if it is absent, and leaves the note that a restore has begun.
+    /// Creates the directory if necessary, and writes the marker that shows that a restore has begun.
     ///
     /// # Errors
-    /// `Conflict` when another restore works in it, or when it has changed since it was looked at.
+    /// `Conflict` if another restore is using the directory, or if it has changed since it was inspected.
     pub(super) fn begin(
         plan: &Plan,
         system_id: SystemId,
@@ -46,39 +47,43 @@ impl Site {
         let shown = || plan.dir.display().to_string();
         let dir = make(&plan.dir, allowed)?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NONBLOCK;
-        let note = open_below(&dir, marker::NAME.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
+        let marker_file = open_below(&dir, marker::NAME.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
             .map_err(failed("open", marker::NAME.as_bytes()))?;
-        // Any other error: some network file systems have no locks.
-        if fs::flock(&note, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+        // Ignore other errors, because some network file systems do not support locks.
+        if fs::flock(&marker_file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
             return Err(PostgresError::Busy { dir: shown() }.into());
         }
-        let site = Self { dir, note, system_id };
+        let locked = Self {
+            dir,
+            note: marker_file,
+            system_id,
+        };
         let phase = match plan.begin {
             Begin::Fresh => {
-                let empty = files::is_empty_but(site.dir(), marker::NAME.as_bytes());
+                let empty = files::is_empty_but(locked.dir(), marker::NAME.as_bytes());
                 if !empty.map_err(failed("list", plan.dir.as_os_str().as_bytes()))? {
                     return Err(PostgresError::NotEmpty { dir: shown() }.into());
                 }
                 Phase::Place
             }
             Begin::Resume => {
-                let found = files::read(site.dir(), marker::NAME.as_bytes(), marker::LEN_MAX)?;
+                let found = files::read(locked.dir(), marker::NAME.as_bytes(), marker::LEN_MAX)?;
                 match found.as_deref().and_then(Marker::parse) {
-                    Some((theirs, phase)) if theirs == system_id => phase,
+                    Some((found_id, phase)) if found_id == system_id => phase,
                     _ => return Err(PostgresError::Foreign { dir: shown() }.into()),
                 }
             }
             Begin::Replace => Phase::Aside,
         };
-        site.note(phase)?;
-        Ok((site, phase))
+        locked.note(phase)?;
+        Ok((locked, phase))
     }
 
     pub(super) fn dir(&self) -> BorrowedFd<'_> {
         self.dir.as_fd()
     }
 
-    /// Another handle of the directory.
+    /// Duplicates the directory's handle.
     pub(super) fn handle(&self) -> Result<OwnedFd> {
         self.dir.try_clone().map_err(|source| RestoreError::Io {
             doing: "open",
@@ -87,13 +92,13 @@ impl Site {
         })
     }
 
-    /// Notes how far the restore has come.
+    /// Durably records the phase in the marker file.
     pub(super) fn note(&self, phase: Phase) -> Result<()> {
         let bytes = Marker::new(self.system_id, phase).bytes();
         let written = (|| {
-            let mut at = 0;
-            while at < bytes.len() {
-                at += rustix::io::pwrite(&self.note, &bytes[at..], at as u64)?;
+            let mut offset = 0;
+            while offset < bytes.len() {
+                offset += rustix::io::pwrite(&self.note, &bytes[offset..], offset as u64)?;
             }
             fs::ftruncate(&self.note, bytes.len() as u64)?;
             fs::fsync(&self.note)?;
@@ -102,15 +107,17 @@ impl Site {
         written.map_err(failed("write", marker::NAME.as_bytes()))
     }
 
-    /// Takes from a cluster that is restored over what a server starts with.
+    /// Prevents the replaced cluster from starting, by moving its control file aside.
     ///
     /// # Errors
-    /// `Conflict` when it is no longer as it was looked at, which may have been hours ago: nothing has changed then.
+    /// `Conflict` if the cluster has changed since it was inspected, which may have been hours ago. Nothing is modified
+    /// in that case.
     pub(super) fn disable(&self, plan: &Plan) -> Result<()> {
         if let Err(error) = self.take_control(plan) {
-            // Without its control file only the note tells whose restore this is: then it stays, and the next one goes on.
+            // Without a control file, only the marker identifies the cluster, so it is kept for the next restore to
+            // resume.
             if fs::statat(&self.dir, "global/pg_control", AtFlags::SYMLINK_NOFOLLOW).is_ok() {
-                // Best effort: beside a whole cluster it means nothing.
+                // Best effort: the marker has no effect in a complete cluster.
                 let _ = files::remove(self.dir(), marker::NAME.as_bytes());
             }
             return Err(error);
@@ -118,17 +125,18 @@ impl Site {
         Ok(())
     }
 
-    /// Leaves a directory that was empty as it was, when only WAL has been placed.
+    /// Returns an initially empty directory to that state, provided that only WAL has been written.
     pub(super) fn withdraw(&self) -> Result<()> {
         let wal = make_dir(self.dir(), directory::NAME.as_bytes())?;
         directory::clear(wal.as_fd())?;
-        for (above, name) in [(&wal, directory::STATUS), (&self.dir, directory::NAME.as_bytes())] {
-            fs::unlinkat(above, name, AtFlags::REMOVEDIR).map_err(failed("remove", name))?;
+        for (parent, name) in [(&wal, directory::STATUS), (&self.dir, directory::NAME.as_bytes())] {
+            fs::unlinkat(parent, name, AtFlags::REMOVEDIR).map_err(failed("remove", name))?;
         }
         files::remove(self.dir(), marker::NAME.as_bytes())
     }
 
-    /// Renames the control file, without which no server starts, unless one runs or has run since.
+    /// Renames the control file, without which no server starts. Fails if a server is running or has run since the
+    /// inspection.
     fn take_control(&self, plan: &Plan) -> Result<()> {
         let global = match open_dir(&self.dir, b"global") {
             Ok(global) => global,
@@ -146,7 +154,8 @@ impl Site {
             Err(Errno::NOENT) => return Ok(()),
             Err(errno) => return Err(failed("rename", b"global/pg_control")(errno)),
         }
-        // One that read it just before has its file by now, or ends for lack of it.
+        // A server that read the control file just before the rename has written its PID file by now, or exits because
+        // the control file is gone.
         if let Err(running) = inspect::refuse_running(self.dir(), &plan.dir) {
             fs::renameat(&global, CONTROL_ASIDE, &global, CONTROL)
                 .map_err(failed("rename back", b"global/pg_control"))?;
@@ -155,7 +164,8 @@ impl Site {
         fs::fsync(&global).map_err(failed("sync", b"global"))
     }
 
-    /// Makes the links to tablespaces, before there is anything in them: what they lead to is known as ours.
+    /// Creates the tablespace links before their directories are filled, so that those are recognised as part of this
+    /// restore.
     pub(super) fn link(&self, tablespaces: &[TablespaceTarget], owner: Owner) -> Result<()> {
         if tablespaces.is_empty() {
             return Ok(());
@@ -163,15 +173,16 @@ impl Site {
         let links = make_dir(self.dir(), b"pg_tblspc")?;
         for target in tablespaces {
             let name = target.oid.to_string();
-            let to = target.dir.as_os_str().as_bytes();
-            let is_right = fs::readlinkat(&links, &name, Vec::new()).is_ok_and(|link| link.to_bytes() == to);
-            if !is_right {
+            let destination = target.dir.as_os_str().as_bytes();
+            let is_correct =
+                fs::readlinkat(&links, &name, Vec::new()).is_ok_and(|link| link.to_bytes() == destination);
+            if !is_correct {
                 let failed = |doing| failed(doing, name.as_bytes());
                 match fs::unlinkat(&links, &name, AtFlags::empty()) {
                     Ok(()) | Err(Errno::NOENT) => {}
                     Err(errno) => return Err(failed("replace")(errno)),
                 }
-                fs::symlinkat(to, &links, &name).map_err(failed("link"))?;
+                fs::symlinkat(destination, &links, &name).map_err(failed("link"))?;
             }
             owner
                 .give_link(links.as_fd(), name.as_bytes())
@@ -180,19 +191,20 @@ impl Site {
         fs::fsync(&links).map_err(failed("sync", b"pg_tblspc"))
     }
 
-    /// Puts into place what makes a cluster of it. The control file comes when everything before is on disk.
+    /// Writes the files that make the directory a startable cluster. The control file is written last, once everything
+    /// else is on disk.
     pub(super) fn complete(
         self,
         label: &[u8],
         map: Option<&[u8]>,
         control: &[u8],
         owner: Owner,
-        to: Option<&Recovery>,
+        recovery: Option<&Recovery>,
     ) -> Result<()> {
         for mode in [RecoveryMode::Primary, RecoveryMode::Standby] {
             let name = mode.signal_file().as_bytes();
-            match to {
-                Some(to) if to.mode == mode => files::write(self.dir(), name, b"", owner)?,
+            match recovery {
+                Some(recovery) if recovery.mode == mode => files::write(self.dir(), name, b"", owner)?,
                 _ => files::remove(self.dir(), name)?,
             }
         }
@@ -212,8 +224,8 @@ impl Site {
     }
 }
 
-/// Opens a directory that somebody named, and makes it first if it is absent. Whom the cluster belongs to must be able to pass what lies
-/// above it.
+/// Opens a target directory, creating it if necessary. New parent directories are searchable, so that the cluster's
+/// owner can reach it.
 pub(super) fn make(path: &Path, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
     target_dir::make(path, target_dir::PASSAGE, allowed)
 }
@@ -239,8 +251,8 @@ mod tests {
     }
 
     fn set_aside(plan: &Plan) -> Result<()> {
-        let (site, _) = Site::begin(plan, SystemId(7), None)?;
-        site.disable(plan)
+        let (locked, _) = Site::begin(plan, SystemId(7), None)?;
+        locked.disable(plan)
     }
 
     #[test]
@@ -273,7 +285,7 @@ mod tests {
         assert!(changed.to_string().contains("has changed"), "{changed}");
         assert_untouched(b"after a checkpoint");
 
-        // Without that file the note is all by which the next restore knows whose this is.
+        // Without a control file, the next restore can identify the cluster only by the marker.
         std::fs::remove_file(dir.join("global/pg_control")).unwrap();
         assert!(set_aside(&plan).is_err() && dir.join(marker::NAME).exists());
 

@@ -1,27 +1,28 @@
-//! `backup.json`: what the agent says of a backup.
+//! Parses `backup.json`, in which the agent describes a physical backup.
 
 use crate::error::postgres::PostgresError;
 use holdfast_postgres::{Lsn, SegmentSize, SystemId, TimelineId};
 use serde::Deserialize;
 
-/// The forms that are known here. They are alike; the second is that of a standby's backup, which who only knows the first
-/// could not restore.
+/// The supported format versions. Both have the same fields. Version 2 marks a backup of a standby, which a reader that
+/// knows only version 1 could not restore.
 const VERSIONS: std::ops::RangeInclusive<u64> = 1..=2;
-/// Field that tells the file from any other JSON; its value is the version.
+/// The field that identifies a JSON file as a manifest. Its value is the format version.
 const MARKER: &str = "holdfast_postgres_backup";
-/// Most tablespaces: each costs a restore of its own, and no real cluster comes near.
+/// Maximum number of tablespaces. Each is restored separately, and no real cluster comes close.
 const TABLESPACES_MAX: usize = 10_000;
-/// Longest path of a tablespace in bytes: PostgreSQL's MAXPGPATH with its end, beyond which no server follows a link.
+/// Maximum length of a tablespace path in bytes: PostgreSQL's MAXPGPATH without the terminator. A server does not
+/// follow a longer link.
 pub(super) const LOCATION_MAX: usize = 1023;
 
-/// What is known of a backup.
+/// The metadata of a physical backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
-    /// The cluster.
+    /// The cluster's system identifier.
     pub system_id: SystemId,
     /// Major version of the server.
     pub version: u32,
-    /// The server's own words for its version.
+    /// The full version string that the server reported.
     pub server_version: String,
     /// Size of WAL segments.
     pub wal_segment_size: SegmentSize,
@@ -31,48 +32,49 @@ pub struct Manifest {
     pub timeline: TimelineId,
     /// Where replay begins.
     pub start_lsn: Lsn,
-    /// Up to where WAL must be replayed until the files are consistent.
+    /// The position that replay must reach before the files are consistent.
     pub stop_lsn: Lsn,
-    /// When it began, in milliseconds since 1970.
+    /// When the backup began, in milliseconds since the Unix epoch.
     pub started_at_ms: u64,
-    /// Tablespaces besides the two that lie in the data directory.
+    /// All tablespaces except the two built-in ones in the data directory.
     pub tablespaces: Vec<Tablespace>,
-    /// The first blocks whose checksums were wrong in the cluster itself.
+    /// The first few blocks that already had a wrong checksum in the source cluster.
     pub damaged: Vec<DamagedBlock>,
-    /// All of those.
+    /// The total number of such blocks.
     pub damaged_count: u64,
-    /// Files that could not be read, and are missing; not known of older backups.
+    /// The number of files that are missing because they could not be read. `None` for older backups.
     pub unreadable_count: Option<u64>,
 }
 
-/// A tablespace as the backup met it.
+/// A tablespace at the time of the backup.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Tablespace {
     /// Its OID, which names its tree and its link in `pg_tblspc`.
     pub oid: u32,
     /// Its name.
     pub name: String,
-    /// Where it was: an absolute path, or one in the data directory.
+    /// Its original location: an absolute path, or a path relative to the data directory.
     pub location: String,
 }
 
 impl Tablespace {
-    /// Whether it lies outside the data directory, as a tree of its own.
+    /// Whether it is outside the data directory, and therefore stored as a separate tree.
     #[must_use]
     pub fn is_outside(&self) -> bool {
         self.location.starts_with('/')
     }
 }
 
-/// A page whose checksum was wrong when it was backed up, and stayed wrong.
+/// A page whose checksum was persistently wrong during the backup.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct DamagedBlock {
-    /// The file, below the data directory's tree or that of a tablespace.
+    /// The file's path in the tree of the data directory or of a tablespace.
     pub file: String,
-    /// The block of the relation's fork.
+    /// The block number within the relation's fork.
     pub block: u64,
 }
 
+/// The JSON form of a manifest, before validation.
 #[derive(Deserialize)]
 struct Wire {
     system_id: String,
@@ -94,16 +96,17 @@ struct Wire {
 }
 
 impl Manifest {
-    /// Whether files of the cluster may be missing in a snapshot, by whether that is partial: damaged blocks make it so too.
+    /// Whether files of the cluster may be missing from the snapshot. `is_partial` alone does not show that, because
+    /// damaged blocks also make a snapshot partial.
     #[must_use]
     pub fn lacks_files(&self, is_partial: bool) -> bool {
         is_partial && self.unreadable_count != Some(0)
     }
 
-    /// Reads the file; none when it is something else. Fields that are not known are passed over.
+    /// Parses a manifest, ignoring unknown fields. Returns `None` if the bytes are not a manifest.
     ///
     /// # Errors
-    /// `Unsupported` for a newer form, `Corrupt` for one that cannot be read.
+    /// `Unsupported` for a newer format version; `Corrupt` for a malformed manifest.
     pub fn parse(bytes: &[u8]) -> Result<Option<Self>, PostgresError> {
         let Ok(value) = serde_json::from_slice::<serde_json::Value>(bytes) else {
             return Ok(None);
@@ -113,15 +116,15 @@ impl Manifest {
             Some(version) if VERSIONS.contains(&version) => {}
             Some(version) => return Err(PostgresError::Newer(version)),
         }
-        let wire: Wire = serde_json::from_value(value)
+        let raw: Wire = serde_json::from_value(value)
             .map_err(|error| PostgresError::bad(format!("its backup.json cannot be read: {error}")))?;
-        wire.try_into().map(Some)
+        raw.try_into().map(Some)
     }
 }
 
 impl TryFrom<Wire> for Manifest {
     type Error = PostgresError;
-    fn try_from(wire: Wire) -> Result<Self, PostgresError> {
+    fn try_from(raw: Wire) -> Result<Self, PostgresError> {
         let Wire {
             system_id,
             version,
@@ -136,7 +139,7 @@ impl TryFrom<Wire> for Manifest {
             damaged,
             damaged_count,
             unreadable_count,
-        } = wire;
+        } = raw;
         let bad = |error| PostgresError::File {
             what: "backup.json".into(),
             source: error,
@@ -146,8 +149,11 @@ impl TryFrom<Wire> for Manifest {
                 "it lists more than {TABLESPACES_MAX} tablespaces"
             )));
         }
-        for (at, tablespace) in tablespaces.iter().enumerate() {
-            if tablespaces[..at].iter().any(|other| other.oid == tablespace.oid) {
+        for (index, tablespace) in tablespaces.iter().enumerate() {
+            if tablespaces[..index]
+                .iter()
+                .any(|other| other.oid == tablespace.oid)
+            {
                 return Err(PostgresError::bad(format!(
                     "it lists tablespace {} twice",
                     tablespace.oid

@@ -1,4 +1,4 @@
-//! What a restore of a cluster will do: which tree goes where, and whether it may. No I/O.
+//! Plans the restore of a cluster: decides where each tree is written, and whether that is permitted. Performs no I/O.
 
 pub(super) mod confine;
 pub(super) mod inspect;
@@ -20,90 +20,90 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// A tablespace and where it goes.
+/// A tablespace and its destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TablespaceTarget {
     /// Its OID.
     pub oid: u32,
     /// Its name.
     pub name: String,
-    /// Where it goes: an absolute path, to which its link will lead.
+    /// The destination: an absolute path, to which its link will point.
     pub dir: PathBuf,
-    /// Whether that is another place than its own.
+    /// Whether the destination differs from the original location.
     pub moved: bool,
-    /// Whether something lies there that may be replaced; known once the targets were looked at.
+    /// Whether the destination holds files that may be replaced. Set after the targets have been inspected.
     pub in_use: bool,
 }
 
-/// What lies where the data directory is to be.
+/// The current content of the target data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Holds {
-    /// Nothing, or it is absent.
+    /// The directory is empty or does not exist.
     Nothing,
-    /// A restore that is not complete, of that cluster.
+    /// An unfinished restore of this cluster.
     Unfinished(SystemId),
     /// A cluster with its control file.
     Cluster(SystemId),
-    /// Only `pg_wal`, with segments of that cluster or without any.
+    /// Only `pg_wal`, with segments of this cluster or with no segments.
     Wal(Option<SystemId>),
     /// Anything else.
     Something,
 }
 
-/// What was seen of the targets before anything is written. Paths have their links followed as far as they exist.
+/// The state of the targets before anything is written. Symlinks in the paths are resolved as far as the paths exist.
 #[derive(Debug, Clone)]
 pub(super) struct Looked {
     /// The data directory.
     pub(super) dir: PathBuf,
-    /// What is in it.
+    /// The data directory's content.
     pub(super) holds: Holds,
-    /// The control file of a cluster, as it was.
+    /// The content of the existing cluster's control file.
     pub(super) control: Option<Vec<u8>>,
-    /// The process of a server that runs there.
+    /// The PID of a server that is running in the directory.
     pub(super) running: Option<i32>,
-    /// For each tablespace, in their order.
+    /// The state of each tablespace's destination, in the order of the targets.
     pub(super) tablespaces: Vec<LookedAt>,
 }
 
-/// What was seen of a tablespace's target.
+/// The state of a tablespace's destination.
 #[derive(Debug, Clone)]
 pub(super) struct LookedAt {
-    /// Where it really is.
+    /// The resolved path.
     pub(super) dir: PathBuf,
-    /// Whether nothing is in it.
+    /// Whether the directory is empty.
     pub(super) is_empty: bool,
-    /// Whether the data directory's link of that OID leads to it.
+    /// Whether the data directory's link for this OID points to it.
     pub(super) is_linked: bool,
 }
 
-/// How a restore begins.
+/// The state from which a restore starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Begin {
-    /// In an empty directory.
+    /// The directory is empty.
     Fresh,
-    /// Where one was interrupted.
+    /// The directory holds an interrupted restore.
     Resume,
-    /// Over another state of the same cluster.
+    /// The directory holds another state of the same cluster.
     Replace,
 }
 
-/// A restore that may be carried out.
+/// A validated restore plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     /// The data directory.
     pub dir: PathBuf,
-    /// How it begins.
+    /// The state from which the restore starts.
     pub begin: Begin,
     /// Tablespaces outside the data directory.
     pub tablespaces: Vec<TablespaceTarget>,
-    /// The control file of the cluster that is replaced: while it is the same, no server ran there.
+    /// The control file of the replaced cluster. If it is unchanged later, no server has run there since.
     pub(super) control: Option<Vec<u8>>,
 }
 
-/// Where each tablespace outside the data directory goes.
+/// The destination of each tablespace outside the data directory.
 ///
 /// # Errors
-/// `Invalid` for what names no tablespace, or several, or no absolute path.
+/// `Invalid` if a mapping matches no tablespace or several, or if its path is not absolute.
 pub(super) fn targets(
     manifest: &Manifest,
     request: &Request,
@@ -119,39 +119,40 @@ pub(super) fn targets_of(
     let outside: Vec<&Tablespace> = manifest.tablespaces.iter().filter(|t| t.is_outside()).collect();
     let mut moved: Vec<Option<PathBuf>> = vec![None; outside.len()];
     for text in mappings {
-        let (at, dir) = mapping(&outside, text)?;
-        if let Some(other) = moved[at].replace(dir.clone())
+        let (index, dir) = mapping(&outside, text)?;
+        if let Some(other) = moved[index].replace(dir.clone())
             && other != dir
         {
             return Err(PostgresError::Mapping(format!(
                 "tablespace {} is mapped to two locations, {} and {}",
-                outside[at].name,
+                outside[index].name,
                 other.display(),
                 dir.display()
             )));
         }
     }
     let targets = outside.into_iter().zip(moved).map(|(tablespace, moved)| {
-        let own = PathBuf::from(&tablespace.location);
+        let original = PathBuf::from(&tablespace.location);
         TablespaceTarget {
             oid: tablespace.oid,
             name: tablespace.name.clone(),
-            moved: moved.as_ref().is_some_and(|dir| *dir != own),
-            dir: moved.unwrap_or(own),
+            moved: moved.as_ref().is_some_and(|dir| *dir != original),
+            dir: moved.unwrap_or(original),
             in_use: false,
         }
     });
     Ok(targets.collect())
 }
 
-/// Which tablespace a mapping is of, and where it leads. Names and paths may hold `=` themselves: each is tried.
+/// Parses a `KEY=DIR` mapping into the tablespace's index and its destination. Names and paths may contain `=`, so
+/// every split is tried.
 fn mapping(outside: &[&Tablespace], text: &OsStr) -> Result<(usize, PathBuf), PostgresError> {
     let bytes = text.as_bytes();
-    let splits = (0..bytes.len()).filter(|at| bytes[*at] == b'=');
+    let splits = (0..bytes.len()).filter(|index| bytes[*index] == b'=');
     let mut found = Vec::new();
     for split in splits {
         let (key, dir) = (&bytes[..split], &bytes[split + 1..]);
-        for (at, tablespace) in outside.iter().enumerate() {
+        for (index, tablespace) in outside.iter().enumerate() {
             let oid = tablespace.oid.to_string();
             let keys = [
                 oid.as_bytes(),
@@ -159,12 +160,12 @@ fn mapping(outside: &[&Tablespace], text: &OsStr) -> Result<(usize, PathBuf), Po
                 tablespace.location.as_bytes(),
             ];
             if keys.contains(&key) {
-                found.push((at, PathBuf::from(OsStr::from_bytes(dir))));
+                found.push((index, PathBuf::from(OsStr::from_bytes(dir))));
             }
         }
     }
     let shown = text.display();
-    let known = || {
+    let available = || {
         let each = outside
             .iter()
             .map(|t| format!("{} ({}, at {})", t.name, t.oid, t.location));
@@ -176,66 +177,66 @@ fn mapping(outside: &[&Tablespace], text: &OsStr) -> Result<(usize, PathBuf), Po
     match &found[..] {
         [] => Err(PostgresError::Mapping(format!(
             "{shown} does not match a tablespace: use OID=DIR, NAME=DIR or LOCATION=DIR; {}",
-            known()
+            available()
         ))),
-        [(at, dir)] => {
-            // Versions of servers differ in how tablespace_map has these characters.
-            let is_odd = |byte: &u8| matches!(byte, b'\\' | b'\n' | b'\r');
+        [(index, dir)] => {
+            // Server versions differ in how they write these characters to `tablespace_map`.
+            let is_special = |byte: &u8| matches!(byte, b'\\' | b'\n' | b'\r');
             let is_plain = dir.is_absolute()
                 && !dir.components().any(|part| part == Component::ParentDir)
-                && !dir.as_os_str().as_bytes().iter().any(is_odd);
+                && !dir.as_os_str().as_bytes().iter().any(is_special);
             if !is_plain || dir.as_os_str().len() > LOCATION_MAX {
                 return Err(PostgresError::Mapping(format!(
                     "{shown} must map to an absolute path of at most {LOCATION_MAX} bytes, without '..', \
                      backslashes or line breaks"
                 )));
             }
-            Ok((*at, dir.clone()))
+            Ok((*index, dir.clone()))
         }
         _ => Err(PostgresError::Mapping(format!(
             "{shown} matches several tablespaces: use the OID; {}",
-            known()
+            available()
         ))),
     }
 }
 
-/// Decides whether, and how.
+/// Decides whether the restore is permitted and how it starts.
 ///
 /// # Errors
-/// `Conflict` when something lies in the way, `Invalid` when targets lie in each other.
+/// `Conflict` if a target is occupied; `Invalid` if one target is inside another.
 pub(super) fn plan(
     manifest: &Manifest,
     request: &Request,
     mut tablespaces: Vec<TablespaceTarget>,
-    looked: &Looked,
+    state: &Looked,
 ) -> Result<Plan, PostgresError> {
     let dir = || request.dir.display().to_string();
-    if let Some(pid) = looked.running {
+    if let Some(pid) = state.running {
         return Err(PostgresError::Running { dir: dir(), pid });
     }
-    let ours = manifest.system_id;
-    let begin = match (looked.holds, request.in_place) {
+    let expected_id = manifest.system_id;
+    let begin = match (state.holds, request.in_place) {
         (Holds::Nothing, _) => Begin::Fresh,
         (_, false) => return Err(PostgresError::NotEmpty { dir: dir() }),
         (Holds::Something, true) => return Err(PostgresError::Foreign { dir: dir() }),
-        (Holds::Unfinished(theirs) | Holds::Cluster(theirs) | Holds::Wal(Some(theirs)), true)
-            if theirs != ours =>
+        (Holds::Unfinished(found_id) | Holds::Cluster(found_id) | Holds::Wal(Some(found_id)), true)
+            if found_id != expected_id =>
         {
             return Err(PostgresError::OtherCluster {
                 dir: dir(),
-                theirs,
-                ours,
+                theirs: found_id,
+                ours: expected_id,
             });
         }
         (Holds::Unfinished(_), true) => Begin::Resume,
         (Holds::Cluster(_) | Holds::Wal(_), true) => Begin::Replace,
     };
-    check_nesting(request, &tablespaces, looked)?;
-    for (target, found) in tablespaces.iter_mut().zip(&looked.tablespaces) {
-        // In place, what the directory's own link leads to is part of the cluster that is replaced.
-        let is_ours = begin != Begin::Fresh && found.is_linked;
+    check_nesting(request, &tablespaces, state)?;
+    for (target, found) in tablespaces.iter_mut().zip(&state.tablespaces) {
+        // In an in-place restore, the target of the directory's own link is part of the replaced cluster.
+        let is_replaced = begin != Begin::Fresh && found.is_linked;
         target.in_use = !found.is_empty;
-        if target.in_use && !is_ours {
+        if target.in_use && !is_replaced {
             return Err(PostgresError::TablespaceNotEmpty {
                 name: target.name.clone(),
                 dir: target.dir.display().to_string(),
@@ -246,29 +247,33 @@ pub(super) fn plan(
         dir: request.dir.clone(),
         begin,
         tablespaces,
-        control: looked.control.clone(),
+        control: state.control.clone(),
     })
 }
 
-/// No target may lie in another one: each would remove what it does not know of the other.
+/// Refuses nested targets, because restoring one would remove the other's files as unknown.
 fn check_nesting(
     request: &Request,
     tablespaces: &[TablespaceTarget],
-    looked: &Looked,
+    state: &Looked,
 ) -> Result<(), PostgresError> {
     let dirs = tablespaces.iter().map(|target| &target.dir);
-    let real = looked.tablespaces.iter().map(|found| &found.dir);
-    let mut all: Vec<(&Path, &Path)> = vec![(&looked.dir, &request.dir)];
-    all.extend(real.zip(dirs).map(|(real, dir)| (real.as_path(), dir.as_path())));
-    // In this order the first of what lies within a directory follows it at once.
+    let resolved = state.tablespaces.iter().map(|found| &found.dir);
+    let mut all: Vec<(&Path, &Path)> = vec![(&state.dir, &request.dir)];
+    all.extend(
+        resolved
+            .zip(dirs)
+            .map(|(resolved, dir)| (resolved.as_path(), dir.as_path())),
+    );
+    // After sorting, a directory is immediately followed by its first descendant.
     all.sort_by(|(a, _), (b, _)| a.components().cmp(b.components()));
     for pair in all.windows(2) {
-        if let [(outer, shown), (inner, inner_shown)] = pair
+        if let [(outer, outer_shown), (inner, inner_shown)] = pair
             && inner.starts_with(outer)
         {
             return Err(PostgresError::Nested {
                 inner: inner_shown.display().to_string(),
-                outer: shown.display().to_string(),
+                outer: outer_shown.display().to_string(),
             });
         }
     }
@@ -330,21 +335,21 @@ mod tests {
             &["x=/a/../b"],
             &["x=/a\\b"],
             &["x=/a", "16386=/b", "/srv/ts=/c"],
-            // The OID of one, the name of another.
+            // The OID of one tablespace and the name of another.
             &["16384=/new"],
-            // It has no place of its own.
+            // This tablespace is inside the data directory.
             &["16387=/new"],
         ] {
             assert_eq!(dirs(bad).unwrap_err().kind(), ErrorKind::Invalid, "{bad:?}");
         }
-        let told = dirs(&["y=/new"]).unwrap_err().to_string();
-        assert!(told.contains("a=b (16385, at /srv/other)"), "{told}");
+        let message = dirs(&["y=/new"]).unwrap_err().to_string();
+        assert!(message.contains("a=b (16385, at /srv/other)"), "{message}");
     }
 
-    fn looked(holds: Holds) -> Looked {
+    fn looked(content: Holds) -> Looked {
         Looked {
             dir: "/pg".into(),
-            holds,
+            holds: content,
             control: None,
             running: None,
             tablespaces: ["/srv/ts", "/srv/other", "/srv/third"]
@@ -357,16 +362,16 @@ mod tests {
         }
     }
 
-    fn decide(in_place: bool, looked: &Looked) -> Result<Begin, PostgresError> {
+    fn decide(in_place: bool, state: &Looked) -> Result<Begin, PostgresError> {
         let (backup, request) = (backup(), request(&[], in_place));
         let targets = targets(&backup, &request)?;
-        plan(&backup, &request, targets, looked).map(|plan| plan.begin)
+        plan(&backup, &request, targets, state).map(|plan| plan.begin)
     }
 
     #[test]
     fn only_what_is_empty_or_the_same_cluster_is_written_to() {
         let (ours, other) = (backup().system_id, SystemId(5));
-        for (holds, fresh, in_place) in [
+        for (content, fresh, in_place) in [
             (Holds::Nothing, Some(Begin::Fresh), Some(Begin::Fresh)),
             (Holds::Unfinished(ours), None, Some(Begin::Resume)),
             (Holds::Cluster(ours), None, Some(Begin::Replace)),
@@ -374,11 +379,11 @@ mod tests {
             (Holds::Cluster(other), None, None),
             (Holds::Something, None, None),
         ] {
-            assert_eq!(decide(false, &looked(holds)).ok(), fresh, "{holds:?}");
-            assert_eq!(decide(true, &looked(holds)).ok(), in_place, "{holds:?}");
+            assert_eq!(decide(false, &looked(content)).ok(), fresh, "{content:?}");
+            assert_eq!(decide(true, &looked(content)).ok(), in_place, "{content:?}");
             let running = Looked {
                 running: Some(7),
-                ..looked(holds)
+                ..looked(content)
             };
             assert_eq!(decide(true, &running).unwrap_err().kind(), ErrorKind::Conflict);
         }
@@ -387,11 +392,11 @@ mod tests {
     #[test]
     fn a_tablespace_in_use_is_refused_unless_it_is_the_clusters_own() {
         let ours = backup().system_id;
-        let used = |holds, is_linked| {
-            let mut looked = looked(holds);
-            looked.tablespaces[1].is_empty = false;
-            looked.tablespaces[1].is_linked = is_linked;
-            looked
+        let used = |content, is_linked| {
+            let mut state = looked(content);
+            state.tablespaces[1].is_empty = false;
+            state.tablespaces[1].is_linked = is_linked;
+            state
         };
         assert!(decide(true, &used(Holds::Cluster(ours), true)).is_ok());
         assert!(decide(true, &used(Holds::Cluster(ours), false)).is_err());
@@ -400,23 +405,23 @@ mod tests {
 
     #[test]
     fn targets_never_lie_in_each_other() {
-        for (at, real) in [
+        for (index, real) in [
             (0, "/pg/ts"),
             (0, "/"),
             (0, "/pg"),
             (1, "/srv/ts"),
             (2, "/srv/ts/x/y"),
         ] {
-            let mut looked = looked(Holds::Nothing);
-            looked.tablespaces[at].dir = real.into();
+            let mut state = looked(Holds::Nothing);
+            state.tablespaces[index].dir = real.into();
             assert_eq!(
-                decide(false, &looked).unwrap_err().kind(),
+                decide(false, &state).unwrap_err().kind(),
                 ErrorKind::Invalid,
                 "{real}"
             );
         }
-        let mut beside = looked(Holds::Nothing);
-        beside.tablespaces[0].dir = "/pg2".into();
-        assert!(decide(false, &beside).is_ok());
+        let mut sibling = looked(Holds::Nothing);
+        sibling.tablespaces[0].dir = "/pg2".into();
+        assert!(decide(false, &sibling).is_ok());
     }
 }

@@ -1,7 +1,9 @@
-//! Configuration that a copy of the data directory lacks, as Debian keeps it below `/etc/postgresql`.
+//! Saves and reads server configuration that is outside the data directory, such as Debian's in `/etc/postgresql`.
 //!
-//! Agents put it beside the backup's label: `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf`, each with its includes written
-//! out; TLS files that lie beside them, as `SETTING.pem`; and `configuration.json`, which says where they were.
+//! The agent stores these files next to the backup label:
+//! - `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf`, each with its includes expanded
+//! - TLS files from the same directory, as `SETTING.pem`
+//! - `configuration.json`, which records the original paths
 
 use super::{BACKUP, RunAs, plan::owner_view::OwnerView};
 use crate::{BlobOpener, Result, Snapshot, error::postgres::PostgresError};
@@ -14,11 +16,12 @@ use std::{
 };
 
 const INDEX: &str = "configuration.json";
-/// Most unreadable files that are named, and most characters of each.
+/// Maximum number of unreadable files that are listed, and maximum number of characters per entry.
 const UNREAD_NAMED: usize = 10;
 const UNREAD_LEN_MAX: usize = 500;
 pub(super) const MAIN: &str = "postgresql.conf";
-/// Settings that name a file, and the name under which it is saved. Those without a syntax are for TLS.
+/// Each setting that names a file, with the name under which the file is saved and its syntax. TLS files have no
+/// syntax.
 pub(super) const FILES: [(&str, &str, Option<ConfigSyntax>); 8] = [
     ("config_file", MAIN, Some(ConfigSyntax::Settings)),
     ("hba_file", "pg_hba.conf", Some(ConfigSyntax::Access)),
@@ -29,10 +32,10 @@ pub(super) const FILES: [(&str, &str, Option<ConfigSyntax>); 8] = [
     ("ssl_crl_file", "ssl_crl_file.pem", None),
     ("ssl_dh_params_file", "ssl_dh_params_file.pem", None),
 ];
-/// Settings by which a copy would write to its origin's places.
+/// Settings that would make a restored copy write to the original server's locations.
 pub(super) const LOCATIONS: [&str; 3] = ["data_directory", "external_pid_file", "stats_temp_directory"];
 
-/// Where a server has its configuration.
+/// The paths of a server's configuration files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ConfigPaths {
     /// Its data directory.
@@ -42,7 +45,7 @@ pub struct ConfigPaths {
 }
 
 impl ConfigPaths {
-    /// The settings that a server is asked for.
+    /// The settings to query from the server.
     pub fn settings() -> impl Iterator<Item = &'static str> {
         FILES.into_iter().map(|(setting, ..)| setting)
     }
@@ -59,8 +62,8 @@ pub struct SavedConfig {
 }
 
 impl SavedConfig {
-    /// Reads those files that are regular and that the cluster's owner may read; none where the data directory has all that a copy
-    /// needs. On a thread that may wait.
+    /// Reads the configuration files that are regular files and that the cluster's owner may read. Returns `None` if
+    /// the data directory contains all that a restored copy needs. Blocking.
     #[must_use]
     pub fn collect(paths: ConfigPaths, owner: RunAs) -> Option<Self> {
         let (view, data) = (OwnerView::of(owner), &paths.data_directory);
@@ -80,7 +83,8 @@ impl SavedConfig {
                     contents.insert(name, flat.text);
                 }
             } else if is_below(path, config_dir) {
-                // Keys that lie elsewhere are the host's, and other services use them too.
+                // Keys in other directories belong to the host and are shared with other services, so they are not
+                // saved.
                 is_needed = true;
                 match view.read(path) {
                     Ok(bytes) => drop(contents.insert(name, bytes)),
@@ -113,7 +117,7 @@ impl SavedConfig {
         Ok(self.contents)
     }
 
-    /// What a snapshot has of it.
+    /// Reads the saved configuration from a snapshot, if it has one.
     pub(super) fn read(opener: &mut BlobOpener, snapshot: &Snapshot) -> Result<Option<Self>> {
         let mut file =
             |name: &str| snapshot.read_small(opener, format!("{BACKUP}/{name}").as_bytes(), PG_SETTINGS_MAX);
@@ -129,7 +133,7 @@ impl SavedConfig {
     }
 }
 
-/// With links followed.
+/// Whether `path` is inside `dir`, after resolving symlinks.
 fn is_below(path: &Path, dir: &Path) -> bool {
     matches!((path.canonicalize(), dir.canonicalize()), (Ok(path), Ok(dir)) if path.starts_with(&dir))
 }

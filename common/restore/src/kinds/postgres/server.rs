@@ -1,8 +1,8 @@
-//! Starts a server on a restored cluster, and follows it until it has recovered.
+//! Starts a server on a restored cluster and monitors it until it has recovered.
 //!
-//! What it reports is read from the files that servers keep for that: `postmaster.pid`, whose last line is their state,
-//! `pg_control`, and the history of the timeline that a promotion begins, which says where and why it began. So no
-//! connection is needed, and no name or password. Sources: the documentation of `pg_ctl`, and files of real servers.
+//! Progress is read from the server's own files, so no connection, user name or password is needed. The last line of
+//! `postmaster.pid` gives its state, and `pg_control` its position. After a promotion, the new timeline's history file
+//! records where and why recovery ended. This is based on the `pg_ctl` documentation and on files from real servers.
 
 pub(super) mod preload;
 pub(super) mod process;
@@ -34,79 +34,80 @@ use std::{
 
 const PID_FILE: &str = "postmaster.pid";
 const CONTROL: &str = "global/pg_control";
-/// Between two looks.
+/// Interval between checks of the server's state.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Longest that is waited for: replay may take days, and a server that ended is noticed.
+/// The timeout for `pg_ctl`. It is very long because replay may take days, and a server that exits is noticed anyway.
 const SECONDS: &str = "8640000";
-/// Most of `postmaster.pid`.
+/// Maximum number of bytes read from `postmaster.pid`.
 const PID_MAX: usize = 4096;
-/// Times that the control file is read while it does not match its checksum: the server may be writing it.
+/// How often to read the control file while its checksum is wrong. The server may be writing it.
 const TRIES: usize = 20;
 
-/// A server to be started.
+/// A request to start a server.
 #[derive(Debug, Clone)]
 pub struct Start {
     /// Its data directory.
     pub dir: PathBuf,
     /// Its major version.
     pub major: u32,
-    /// Options for it, as `pg_ctl -o` takes them.
+    /// Server options, in the form that `pg_ctl -o` takes.
     pub options: Option<String>,
-    /// What it does in the end.
+    /// The state to wait for.
     pub until: Until,
-    /// What it reaches.
+    /// The server's network access.
     pub network: Network,
-    /// Somebody else asks for it than who runs this process: then no other user may be able to put another cluster in the directory's
-    /// place meanwhile.
+    /// Whether the request comes from someone other than this process's user. If so, no other user may be able to swap
+    /// the directory for another cluster during the start.
     pub for_others: bool,
 }
 
-/// What a server does once it has recovered.
+/// The state that a server should reach after recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
-    /// It takes writes.
+    /// It accepts writes.
     Ready,
     /// It answers queries and waits for more WAL.
     Reading,
     /// It answers queries and has paused replay at its target.
     Paused,
-    /// It stops.
+    /// It shuts down.
     Stopped,
 }
 
-/// How far a server came.
+/// The state that a started server has reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Started {
-    /// What it does now.
+    /// The server's current state.
     pub state: ServerState,
-    /// The timeline that it is on.
+    /// The server's timeline.
     pub timeline: TimelineId,
-    /// Where recovery ended; of a server that still reads, where it surely came to.
+    /// Where recovery ended or, if it continues, a position that replay has certainly reached.
     pub lsn: Lsn,
-    /// Why there, as the server says it.
+    /// The server's reason for ending recovery there.
     pub reason: Option<String>,
-    /// What it printed.
+    /// The path of the server's log.
     pub log: PathBuf,
 }
 
-/// What a server does.
+/// The state of a server after its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerState {
-    /// It takes writes.
+    /// It accepts writes.
     Ready,
-    /// It answers queries, and replays or waits at its target.
+    /// It answers queries, and is replaying or paused at its target.
     Reading,
-    /// It stopped at its target.
+    /// It shut down at its target.
     Stopped,
 }
 
-/// Starts it; calls `looked` with where replay surely came to, again and again. The server outlives this process. On a thread
-/// that may wait.
+/// Starts the server and waits for it, repeatedly calling `on_progress` with a position that replay has reached. The
+/// server outlives this process. Blocking.
 ///
 /// # Errors
-/// When its programs are not on this machine, or it ended: then with what it printed last; `Interrupted` when `looked` gives
-/// false, and `Corrupt` when replay ended before the last commit: then the server goes on.
-pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Started> {
+/// If the server programs are not installed, or if the server exits, in which case the error quotes the end of its log.
+/// `Interrupted` if `on_progress` returns false, and `Corrupt` if replay ended before the last commit; in these two
+/// cases the server keeps running.
+pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<Started> {
     let dir = &DataDir::open(&start.dir)?;
     if start.for_others {
         dir.refuse_replaceable()?;
@@ -114,23 +115,23 @@ pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Start
     let owner = dir.owner();
     let bin = programs(start.major, owner).ok_or(PostgresError::NoPrograms { major: start.major })?;
     let log = start.dir.join(LOG);
-    let before = histories(dir)?;
+    let old_timelines = histories(dir)?;
     let last_commit = replay_end::last_commit(dir, control_file(dir)?.wal_segment_size)?;
     let mut logs = StartLog::before_start(dir);
-    let mut waiter = launch(start, &bin, owner, &log)?;
+    let mut pg_ctl = launch(start, &bin, owner, &log)?;
     let mut failed = false;
     loop {
         let control = control_file(dir)?;
         let reached = control.recovery.min_lsn.max(control.checkpoint.redo);
-        let is_waiting = waiter.try_wait().map_err(io("wait for", &bin))?;
-        // `pg_ctl` ends when the server answers queries, or has ended.
-        failed |= is_waiting.is_some_and(|status| !status.success());
+        let exit_status = pg_ctl.try_wait().map_err(io("wait for", &bin))?;
+        // `pg_ctl` exits once the server answers queries or has exited.
+        failed |= exit_status.is_some_and(|status| !status.success());
         let is_readable =
             start.until == Until::Reading || (start.until == Until::Paused && logs.has_paused(dir)?);
-        match (is_waiting.is_some(), state_of(dir)?) {
-            // They call themselves ready as soon as they answer queries.
+        match (exit_status.is_some(), state_of(dir)?) {
+            // A server reports "ready" as soon as it answers queries, so also check that recovery has ended.
             (true, Some(State::Ready)) if control.state == DbState::InProduction => {
-                return replay_end::check(ready(dir, &control, &before, log)?, last_commit);
+                return replay_end::check(ready(dir, &control, &old_timelines, log)?, last_commit);
             }
             (true, Some(State::Ready | State::Standby)) if is_readable => {
                 return Ok(Started {
@@ -153,29 +154,29 @@ pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Start
                     log,
                 });
             }
-            (true, None) => return Err(ended(start, dir, &logs, &complaint(&mut waiter))),
-            (true, Some(_)) if failed => return Err(ended(start, dir, &logs, &complaint(&mut waiter))),
+            (true, None) => return Err(ended(start, dir, &logs, &complaint(&mut pg_ctl))),
+            (true, Some(_)) if failed => return Err(ended(start, dir, &logs, &complaint(&mut pg_ctl))),
             _ => {}
         }
-        if !looked(reached) {
-            // The waiter is no server: it only looks.
-            let _ = waiter.kill();
-            let _ = waiter.wait();
+        if !on_progress(reached) {
+            // This kills only the waiting `pg_ctl`, not the server.
+            let _ = pg_ctl.kill();
+            let _ = pg_ctl.wait();
             return Err(RestoreError::Interrupted);
         }
         thread::park_timeout(PAUSE);
     }
 }
 
-/// The directory with the programs of that version: where packages put them, or on the path.
+/// Finds the directory with the programs of this major version, in the usual package locations or on `PATH`.
 #[must_use]
 pub fn programs(major: u32, owner: RunAs) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let places = packaged(major)
+    let candidates = packaged(major)
         .into_iter()
         .map(PathBuf::from)
         .chain(env::split_paths(&path));
-    places
+    candidates
         .filter(|dir| dir.is_absolute())
         .find(|dir| is_of(dir, major, owner))
 }
@@ -184,14 +185,14 @@ fn is_of(dir: &Path, major: u32, owner: RunAs) -> bool {
     if !dir.join("pg_ctl").is_file() {
         return false;
     }
-    let asked = owner
+    let result = owner
         .command(&dir.join("postgres"), Network::Shared)
         .arg("--version")
         .output();
-    asked.is_ok_and(|said| major_in(&String::from_utf8_lossy(&said.stdout)) == Some(major))
+    result.is_ok_and(|output| major_in(&String::from_utf8_lossy(&output.stdout)) == Some(major))
 }
 
-/// The major version in what `postgres --version` prints.
+/// Parses the major version from the output of `postgres --version`.
 fn major_in(text: &str) -> Option<u32> {
     let number = text.strip_prefix("postgres (PostgreSQL) ")?;
     let digits = number.find(|c: char| !c.is_ascii_digit()).unwrap_or(number.len());
@@ -203,12 +204,12 @@ fn launch(start: &Start, bin: &Path, owner: RunAs, log: &Path) -> Result<Child> 
     let mut command = owner.command(&program, start.network);
     command.args(["start", "--wait", "--silent", "--timeout", SECONDS, "--pgdata"]);
     command.arg(&start.dir).arg("--log").arg(log);
-    // Whatever files and options say: it is this directory that is started, and nobody else's.
+    // Force `data_directory`, so that no setting or option can start another cluster.
     let dir = start.dir.display().to_string().replace('\'', r"'\''");
     let options = start.options.as_deref().unwrap_or_default();
-    // Who answers queries needs settings as large as the origin's, which may have grown since the backup, and waits for
-    // ever without them. One that only recovers does not.
-    let more = match start.until {
+    // A hot standby needs limits as high as the original server's, which may have grown since the backup, and otherwise
+    // waits forever. A server that only recovers does not.
+    let mode_options = match start.until {
         Until::Ready => " -c hot_standby=off",
         // Without a connection, only the log shows that replay has paused.
         Until::Paused => {
@@ -218,10 +219,10 @@ fn launch(start: &Start, bin: &Path, owner: RunAs, log: &Path) -> Result<Child> 
     };
     command
         .arg("--options")
-        .arg(format!("{options} -c data_directory='{dir}'{more}"));
-    // What is typed here does not reach it: interrupted, it would stop the server.
+        .arg(format!("{options} -c data_directory='{dir}'{mode_options}"));
+    // Use a separate process group, so that Ctrl-C does not reach `pg_ctl`, which would stop the server.
     command.process_group(0);
-    // The owner may not be allowed where this process runs.
+    // The owner may have no access to this process's working directory.
     command.current_dir(&start.dir);
     command.stdout(Stdio::null()).stderr(Stdio::piped());
     command.spawn().map_err(io("run", &program))
@@ -236,7 +237,7 @@ enum State {
     Stopping,
 }
 
-/// None where no server runs; one that was killed leaves its file.
+/// The server's state, or `None` if no server is running. A killed server leaves a stale file.
 fn state_of(dir: &DataDir) -> Result<Option<State>> {
     let Some(bytes) = dir.read(PID_FILE, PID_MAX)? else {
         return Ok(None);
@@ -249,7 +250,8 @@ fn state_of(dir: &DataDir) -> Result<Option<State>> {
     Ok((!is_gone).then(|| state_in(&text)))
 }
 
-/// Its eighth line; it comes last, so that a file without it is of a server that starts.
+/// Parses the state in the eighth line. That line is written last, so a file without it means that the server is
+/// starting.
 fn state_in(text: &str) -> State {
     match text.lines().nth(7).map(str::trim) {
         Some("ready") => State::Ready,
@@ -278,29 +280,34 @@ fn control_file(dir: &DataDir) -> Result<ControlFile> {
     }
 }
 
-/// A server that takes writes: if it was promoted, its timeline's history says where.
+/// Describes a server that accepts writes. If it was promoted, the new timeline's history gives the position.
 fn ready(
     dir: &DataDir,
     control: &ControlFile,
-    before: &BTreeSet<TimelineId>,
+    old_timelines: &BTreeSet<TimelineId>,
     log: PathBuf,
 ) -> Result<Started> {
-    // A promoted server makes its first checkpoint a little later; what lay there before is of others.
-    let new = histories(dir)?.difference(before).max().copied();
-    let (timeline, left) = match new {
+    // A promoted server writes its first checkpoint a little later, so look for a new history file. The earlier ones
+    // came from other servers.
+    let new = histories(dir)?.difference(old_timelines).max().copied();
+    let (timeline, branch) = match new {
         Some(timeline) => (timeline, history(dir, timeline)?),
         None => (control.checkpoint.timeline, None),
     };
     Ok(Started {
         state: ServerState::Ready,
         timeline,
-        lsn: left.as_ref().map_or(control.checkpoint.redo, |left| left.left_at),
-        reason: left.map(|left| left.reason).filter(|reason| !reason.is_empty()),
+        lsn: branch
+            .as_ref()
+            .map_or(control.checkpoint.redo, |branch| branch.left_at),
+        reason: branch
+            .map(|branch| branch.reason)
+            .filter(|reason| !reason.is_empty()),
         log,
     })
 }
 
-/// The timelines of which there is a history. A promotion takes the first free number, which need not be the highest.
+/// The timelines that have a history file. A promotion takes the first free ID, which need not be the highest.
 fn histories(dir: &DataDir) -> Result<BTreeSet<TimelineId>> {
     let names = dir.wal()?.names("")?;
     let timelines = names.iter().filter_map(|name| {
@@ -310,7 +317,7 @@ fn histories(dir: &DataDir) -> Result<BTreeSet<TimelineId>> {
     Ok(timelines.collect())
 }
 
-/// Where a timeline left the one before it.
+/// The point at which a timeline branched from its parent.
 fn history(dir: &DataDir, timeline: TimelineId) -> Result<Option<Branch>> {
     let (dir, name) = (dir.wal()?, format!("{:08X}.history", timeline.get()));
     let bytes = dir.read(&name, PG_HISTORY_MAX + 1)?.unwrap_or_default();
@@ -321,35 +328,37 @@ fn history(dir: &DataDir, timeline: TimelineId) -> Result<Option<Branch>> {
     Ok(history.branches().last().cloned())
 }
 
-/// What `pg_ctl` itself printed before it ended.
-fn complaint(waiter: &mut Child) -> String {
+/// The error output of `pg_ctl`, which has exited.
+fn complaint(pg_ctl: &mut Child) -> String {
     let mut bytes = Vec::new();
-    if let Some(pipe) = waiter.stderr.take()
+    if let Some(pipe) = pg_ctl.stderr.take()
         && rustix::io::ioctl_fionbio(&pipe, true).is_ok()
     {
-        // What was read before an error is all that there is.
+        // A read error means that no more output is available.
         let _ = pipe.take(TAIL).read_to_end(&mut bytes);
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-fn ended(start: &Start, dir: &DataDir, logs: &StartLog, complaint: &str) -> RestoreError {
-    let (log, said) = logs.collected(dir, &start.dir).unwrap_or_else(|| {
-        let said = logs
+/// The error for a server that exited during its start, with the end of its log.
+fn ended(start: &Start, dir: &DataDir, logs: &StartLog, stderr: &str) -> RestoreError {
+    let (log, output) = logs.collected(dir, &start.dir).unwrap_or_else(|| {
+        let output = logs
             .printed(dir)
             .unwrap_or_else(|error| format!("(its log cannot be read: {error})"));
-        (start.dir.join(LOG), said)
+        (start.dir.join(LOG), output)
     });
-    let said = if said.is_empty() { complaint } else { &said }.trim();
+    let output = if output.is_empty() { stderr } else { &output }.trim();
     PostgresError::NotRecovered {
         dir: start.dir.display().to_string(),
         log,
-        // It goes to terminals, and whoever owns the directory may write anything into it.
-        said: said.replace(|c: char| c.is_control() && c != '\n', " "),
+        // The text is shown on terminals, and the directory's owner can write anything to the log.
+        said: output.replace(|c: char| c.is_control() && c != '\n', " "),
     }
     .into()
 }
 
+/// Returns a function that wraps an I/O error on `path`.
 fn io(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> RestoreError {
     let what = path.display().to_string();
     move |source| RestoreError::Io { doing, what, source }
@@ -403,9 +412,9 @@ mod tests {
         );
         write("x.history", "");
         assert_eq!(histories(dir).unwrap().pop_last(), Some(timeline(10)));
-        let left = history(dir, timeline(10)).unwrap().unwrap();
-        assert_eq!(left.reason, "before 2026-11-27");
-        assert_eq!(left.left_at.to_string(), "0/5000148");
+        let branch = history(dir, timeline(10)).unwrap().unwrap();
+        assert_eq!(branch.reason, "before 2026-11-27");
+        assert_eq!(branch.left_at.to_string(), "0/5000148");
     }
 
     #[test]
@@ -435,14 +444,17 @@ mod tests {
         let link = |at: &Path| std::os::unix::fs::symlink(&secret, at).unwrap();
         for replace in [&link as &dyn Fn(&Path), &pipe] {
             names.iter().for_each(|name| replace(&path.join(name)));
-            let told = [
+            let messages = [
                 ended(&start, dir, &StartLog::default(), "").to_string(),
                 format!("{:?}", ended(&start, dir, &StartLog::default(), "")),
                 state_of(dir).unwrap_err().to_string(),
                 control_file(dir).unwrap_err().to_string(),
                 history(dir, timeline).unwrap_err().to_string(),
             ];
-            assert!(!told.iter().any(|told| told.contains("root's")), "{told:?}");
+            assert!(
+                !messages.iter().any(|messages| messages.contains("root's")),
+                "{messages:?}"
+            );
             names
                 .iter()
                 .for_each(|name| std::fs::remove_file(path.join(name)).unwrap());

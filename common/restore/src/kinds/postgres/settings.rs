@@ -1,4 +1,4 @@
-//! Gives a restored data directory the configuration with which its server starts and recovers.
+//! Writes the configuration with which a restored cluster starts and recovers.
 
 use super::{
     Begin, Note, Plan, SavedConfig,
@@ -14,10 +14,10 @@ use holdfast_postgres::{
 use rustix::fs::{self, AtFlags};
 use std::{os::fd::BorrowedFd, path::Path};
 
-/// The settings that count more than those of other files; `ALTER SYSTEM` writes them.
+/// The file that `ALTER SYSTEM` writes. Its settings override those in other files.
 const AUTO: &[u8] = b"postgresql.auto.conf";
 
-/// A data directory whose files are in place.
+/// Configures a data directory whose files have been restored.
 pub(super) struct Settings<'s> {
     pub(super) dir: BorrowedFd<'s>,
     pub(super) plan: &'s Plan,
@@ -26,11 +26,11 @@ pub(super) struct Settings<'s> {
 }
 
 impl Settings<'_> {
-    /// Installs saved configuration, detaches a copy from its origin, and says what it recovers to.
+    /// Installs the saved configuration, detaches a copy from the original server, and sets the recovery target.
     pub(super) fn write(
         mut self,
         saved: Option<&SavedConfig>,
-        to: Option<&Recovery>,
+        recovery: Option<&Recovery>,
         limits: Option<StandbyLimits>,
     ) -> Result<()> {
         let found = files::read(self.dir, AUTO, PG_SETTINGS_MAX)?;
@@ -46,7 +46,7 @@ impl Settings<'_> {
             None => {}
         }
         let main = self.main()?;
-        let adjustments = adjust_settings(&mut auto, &main, to, limits).map_err(bad)?;
+        let adjustments = adjust_settings(&mut auto, &main, recovery, limits).map_err(bad)?;
         for limit in adjustments.raised {
             self.note(
                 format!(
@@ -69,11 +69,11 @@ impl Settings<'_> {
         files::write(self.dir, AUTO, auto.render(), self.owner)
     }
 
-    /// `postgresql.conf` as the server will read it.
+    /// Reads `postgresql.conf` with its includes, as the server will.
     fn main(&mut self) -> Result<SettingsFile> {
         let view = OwnerView::of(self.owner.run_as());
         let flat = FlatConfig::read(&self.plan.dir.join(MAIN), ConfigSyntax::Settings, &view);
-        // The owner may not reach the directory by this path, as in the volume of a container.
+        // The owner may be unable to reach the directory by this path, for example in a container's volume.
         let text = if flat.files.is_empty() {
             files::read(self.dir, MAIN.as_bytes(), PG_SETTINGS_MAX)?
         } else {
@@ -88,18 +88,19 @@ impl Settings<'_> {
         Ok(SettingsFile::parse(&text.unwrap_or_default()).map_err(bad)?)
     }
 
-    /// Whether the cluster returns to its own place, where its configuration still is. Beside an empty directory other files than
-    /// those that were saved may be the defaults of a new installation.
+    /// Whether the cluster is restored to its original location and its configuration still exists there. If the data
+    /// directory was empty, the files must also equal the saved ones, because they could be the defaults of a new
+    /// installation.
     fn is_at_home(&self, saved: &SavedConfig) -> bool {
         is_same(&self.plan.dir, &saved.paths.data_directory)
-            && SavedConfig::collect(saved.paths.clone(), self.owner.run_as()).is_some_and(|now| {
-                now.contents.contains_key(MAIN)
-                    && now.unread.iter().all(|file| saved.unread.contains(file))
-                    && (self.plan.begin != Begin::Fresh || now.contents == saved.contents)
+            && SavedConfig::collect(saved.paths.clone(), self.owner.run_as()).is_some_and(|current| {
+                current.contents.contains_key(MAIN)
+                    && current.unread.iter().all(|file| saved.unread.contains(file))
+                    && (self.plan.begin != Begin::Fresh || current.contents == saved.contents)
             })
     }
 
-    /// Lets `pg_ctl -D` find the configuration that the host's service starts the server with.
+    /// Makes `pg_ctl -D` use the same configuration as the host's service.
     fn use_hosts_files(&mut self, saved: &SavedConfig) -> Result<()> {
         let paths = &saved.paths;
         let Some(main) = paths
@@ -115,7 +116,7 @@ impl Settings<'_> {
                 file.set(setting, &path.to_string_lossy()).map_err(bad)?;
             }
         }
-        // A file that is read already by way of the other one must not include that in turn.
+        // Avoid an include cycle if the host's file already includes the one in the data directory.
         let flat = FlatConfig::read(main, ConfigSyntax::Settings, &OwnerView::of(self.owner.run_as()));
         if flat
             .files
@@ -133,7 +134,7 @@ impl Settings<'_> {
         self.replace(MAIN, file.render())
     }
 
-    /// Makes the data directory self-contained.
+    /// Writes the saved configuration into the data directory, which makes it self-contained.
     fn install(&mut self, saved: &SavedConfig, auto: &mut SettingsFile) -> Result<()> {
         for file in &saved.unread {
             self.note(
@@ -146,17 +147,17 @@ impl Settings<'_> {
         };
         let mut main = SettingsFile::parse(main).map_err(bad)?;
         let mut removed = LOCATIONS.to_vec();
-        let mut moved = Vec::new();
+        let mut tls_files = Vec::new();
         for (setting, name, syntax) in FILES {
             if let Some(bytes) = saved.contents.get(name).filter(|_| name != MAIN) {
                 self.replace(name, bytes)?;
                 removed.push(setting);
-                moved.extend(syntax.is_none().then_some((setting, name)));
+                tls_files.extend(syntax.is_none().then_some((setting, name)));
             }
         }
         main.remove(|name| removed.contains(&name));
         auto.remove(|name| removed.contains(&name));
-        for (setting, name) in moved {
+        for (setting, name) in tls_files {
             main.set(setting, name).map_err(bad)?;
         }
         self.note(
@@ -167,12 +168,13 @@ impl Settings<'_> {
         self.replace(MAIN, main.render())
     }
 
-    /// Writes a file; a different one of that name stays as `NAME.original`.
+    /// Writes a file. An existing file with different content is kept as `NAME.original`.
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<()> {
-        if files::read(self.dir, name.as_bytes(), PG_SETTINGS_MAX)?.is_some_and(|there| there != bytes) {
+        if files::read(self.dir, name.as_bytes(), PG_SETTINGS_MAX)?.is_some_and(|existing| existing != bytes)
+        {
             files::rename_new(self.dir, name.as_bytes(), format!("{name}.original").as_bytes())?;
         }
-        // Servers refuse a key of theirs that the group may read.
+        // PostgreSQL refuses a group-readable key that its own user owns.
         let group_reads = self.owner.group_reads && !name.starts_with("ssl_key");
         files::write(
             self.dir,

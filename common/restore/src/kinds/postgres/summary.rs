@@ -1,10 +1,10 @@
-//! What is told of a restored cluster: in one form, whoever restored it.
+//! Converts the results of a cluster restore to protocol messages, so that every caller reports them in the same form.
 
 use super::{Backup, DamagedBlock, PostgresReport, ServerState, Started, Way};
 use holdfast_proto::v1;
 
 impl PostgresReport {
-    /// All that an operator must know of it, but for counts and problems.
+    /// Summarises the restore for the operator. File counts and problems are not included.
     #[must_use]
     pub fn told(&self, backup: &Backup) -> v1::ClusterReport {
         let Self {
@@ -55,15 +55,15 @@ impl PostgresReport {
 }
 
 impl From<&Way> for v1::ClusterRecovery {
-    fn from(way: &Way) -> Self {
+    fn from(path: &Way) -> Self {
         Self {
-            timeline: way.timeline.get(),
-            reaches: way.reaches.map_or_else(String::new, |last| last.to_string()),
-            wal_files: way.files.len() as u64,
-            wal_bytes: way.bytes,
-            missing: way.missing.clone().unwrap_or_default(),
-            taken_over: way.taken_over.named(),
-            left_aside: way.left_aside.named(),
+            timeline: path.timeline.get(),
+            reaches: path.reaches.map_or_else(String::new, |last| last.to_string()),
+            wal_files: path.files.len() as u64,
+            wal_bytes: path.bytes,
+            missing: path.missing.clone().unwrap_or_default(),
+            taken_over: path.taken_over.named(),
+            left_aside: path.left_aside.named(),
         }
     }
 }

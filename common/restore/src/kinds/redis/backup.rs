@@ -25,6 +25,7 @@ use std::{
     sync::atomic::Ordering,
 };
 
+/// A Redis snapshot, and the commands to replay after it.
 pub(super) struct Backup {
     pub manifest: Manifest,
     /// The size of all files.
@@ -131,12 +132,12 @@ impl Backup {
         let Some(dir) = nearest.filter(|_| !job.options.no_space_check) else {
             return Ok(());
         };
-        let mut room = room_of(dir.as_fd(), job.dir.as_os_str().as_bytes());
-        room.written = self.bytes;
-        if room.is_exact && !room.is_enough() {
+        let mut space = room_of(dir.as_fd(), job.dir.as_os_str().as_bytes());
+        space.written = self.bytes;
+        if space.is_exact && !space.is_enough() {
             return Err(RedisError::new(
                 ErrorKind::NoSpace,
-                format!("{room}; free some space, or use --no-space-check"),
+                format!("{space}; free some space, or use --no-space-check"),
             )
             .into());
         }

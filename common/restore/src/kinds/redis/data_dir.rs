@@ -365,7 +365,8 @@ fn is_rdb(dir: &Dir, name: &str) -> Result<bool> {
     Ok(len == rdb::HEADER_LEN && rdb::has_magic(&header) && header.last().is_some_and(u8::is_ascii_digit))
 }
 
-/// A server's working directory is its data directory. Comparing inodes also finds servers in containers.
+/// The PID of a server that uses `dir`. A server's working directory is its data directory. Comparing inodes also finds
+/// servers in containers.
 fn running_server(dir: &Dir) -> Option<u32> {
     let identity = |path: PathBuf| {
         fs::metadata(path)

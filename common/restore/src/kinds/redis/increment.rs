@@ -18,7 +18,7 @@ use std::{
     sync::atomic::Ordering,
 };
 
-/// The counter of a [`Report`] with the time before which every command was restored.
+/// The name of the [`Report`] counter that holds the time up to which every command was restored.
 pub const RECOVERED_UNTIL: &str = "recovered_until_ms";
 
 /// Redis applies the current time to hash fields while it loads an AOF. Valkey does not.
@@ -34,8 +34,8 @@ pub struct ReplayOptions {
     pub until: Option<UnixMillis>,
     /// Restore an earlier state instead of refusing a target that cannot be reached.
     pub accept_loss: bool,
-    /// The caller does not know whether the snapshot is a base. If it is not, it is restored alone, unless that would miss
-    /// `until` for a continuous source.
+    /// Set if the caller does not know whether the snapshot is a base for replay. If it is not, only the snapshot is
+    /// restored, unless that would miss `until` for a continuous source.
     pub if_possible: bool,
     /// When the first base after the target finished. A refusal suggests this time.
     pub next_base: Option<UnixMillis>,
@@ -81,7 +81,7 @@ pub(super) struct Increment {
     notes: RefCell<Vec<String>>,
 }
 
-/// What follows the snapshot.
+/// The commands that are replayed after the snapshot, if any.
 pub(super) enum Continuation {
     Increment(Box<Increment>),
     /// Nothing, with a note that explains why.
@@ -218,7 +218,8 @@ impl Increment {
         Ok(())
     }
 
-    /// The backup has checked this, but a stream whose end was lost with a controller may have continued differently.
+    /// Checks that the snapshot is on the stream's replication history. The backup has already checked this, but a
+    /// stream whose end was lost with a controller may have continued differently.
     fn verify_history(&self, cursor: &[u8]) -> Result<()> {
         if History::decode(cursor)?.contains(&self.position.id, self.position.offset) {
             return Ok(());

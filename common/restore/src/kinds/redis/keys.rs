@@ -21,7 +21,7 @@ use holdfast_redis::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
-/// `RESTORE` commands sent before their replies are read.
+/// The number of commands that are sent before their replies are read.
 const PIPELINE_LEN: usize = 128;
 
 /// Selects the keys to restore.
@@ -169,7 +169,7 @@ fn count_evictions(
         return Ok((0, Ok(0)));
     }
     let missing = target.count_missing(written);
-    // The queries need memory too. After a failure, the old connections have unread replies.
+    // Count again, because the queries can cause evictions too. Reconnect, because a failure leaves unread replies.
     Ok((since(&mut Target::connect(client)?)?, missing))
 }
 

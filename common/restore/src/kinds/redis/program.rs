@@ -10,7 +10,7 @@ use std::{
 };
 
 pub(super) const PROGRAM_NAMES: [&str; 2] = ["redis-server", "valkey-server"];
-/// Runs servers on hosts without a service account. A snapshot is never loaded as root.
+/// The user that runs servers on hosts without a service account. A snapshot is never loaded as root.
 const NOBODY: RunAs = RunAs {
     uid: 65534,
     gid: 65534,
@@ -73,8 +73,8 @@ impl Program {
     }
 }
 
-/// Orders the candidates for a replay. Programs outside `PATH` were configured and stay first. Then comes the source's version,
-/// whose output the source can load, and then those that have its commands.
+/// Sorts the candidates for a replay. Programs outside `PATH` were configured explicitly and stay first. Next is the
+/// source's own version, whose output the source can load, followed by other versions that support its commands.
 pub(super) fn order_for_replay(candidates: &mut [PathBuf], source: ServerVersion) {
     let installed = installed_programs();
     candidates.sort_by_cached_key(|path| {

@@ -44,7 +44,7 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Limit for starting a server without data.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Bytes of the log that are searched for the cause of a failure.
+/// Maximum number of log bytes that are searched for the cause of a failure.
 const LOG_MAX: usize = 16 << 10;
 /// Log messages with which a server rejects its data, in lower case.
 const CORRUPTION_MESSAGES: [&str; 5] = [
@@ -236,7 +236,8 @@ impl Drop for Process {
     }
 }
 
-/// The server's log may quote keys, so it is logged on this host and omitted from the error.
+/// The error for a server that failed to load the data. Its log may quote keys, so the log is shown only on this host
+/// and omitted from the error.
 fn load_failure(
     program: &Program,
     shard: &ShardManifest,
@@ -267,7 +268,7 @@ fn load_failure(
     error.with_advice(&advice).into()
 }
 
-/// `Corrupt` makes a snapshot fail its test restore.
+/// Derives an error kind and a reason from the server's log. `Corrupt` makes a snapshot fail its test restore.
 fn classify_failure(log: &str, has_failed_commands: bool) -> (ErrorKind, &'static str) {
     let text = log.to_lowercase();
     if text.contains("no matching module") || text.contains("module data i can't load") {

@@ -9,7 +9,7 @@ use holdfast_redis::{
 };
 use std::collections::BTreeMap;
 
-/// Largest saved configuration that is read.
+/// Maximum size of a saved configuration that is read.
 const CONFIG_LEN_MAX: usize = 4 << 20;
 /// The settings that name the data files, with the values that restored directories use.
 const FILE_SETTINGS: [(&str, &str); 3] = [

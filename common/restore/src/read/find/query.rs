@@ -1,4 +1,4 @@
-//! What `find` looks for, as people write it.
+//! Parses and matches the search term of `find`.
 
 use crate::{
     path::names,
@@ -7,19 +7,20 @@ use crate::{
 use std::borrow::Cow;
 use unicode_normalization::UnicodeNormalization as _;
 
-/// A part of a name, a pattern, or a whole path. What begins with a slash is meant exactly; all else in any directory and in any case.
+/// A substring of a name, a pattern, or a full path. A query that starts with a slash is anchored and case-sensitive.
+/// Any other query matches in every directory and ignores case.
 #[derive(Debug, Clone)]
 pub struct Query {
     path: Pattern,
-    /// The pattern of the last name.
+    /// The pattern for the last path component.
     name: Vec<u8>,
-    /// Patterns of all directories on the way, where those are known.
+    /// The patterns for the ancestor directories, or `None` if the query matches at any depth.
     dirs: Option<Vec<Vec<u8>>>,
     is_exact: bool,
 }
 
 impl Query {
-    /// Reads one.
+    /// Parses a query.
     #[must_use]
     pub fn new(text: &[u8]) -> Self {
         let is_exact = text.starts_with(b"/");
@@ -39,18 +40,18 @@ impl Query {
         }
     }
 
-    /// Whether a path through a directory of that name may fit.
+    /// Whether a path that passes through a directory with this name can match.
     pub(super) fn may_lie_in(&self, name: &[u8]) -> bool {
         self.dirs
             .as_ref()
             .is_none_or(|dirs| dirs.iter().any(|dir| fits(dir, name)))
     }
 
-    /// Whether a path that ends in that name may fit.
+    /// Whether a path that ends in this name can match.
     pub(super) fn fits_name(&self, name: &[u8]) -> bool {
         let name = self.comparable(name);
         match &self.name[..] {
-            // The usual case, asked millions of times.
+            // Fast path for the common substring query, which is evaluated millions of times.
             [b'*', part @ .., b'*'] if !part.is_empty() && !is_pattern(part) => {
                 name.windows(part.len()).any(|window| window == part)
             }
@@ -68,7 +69,7 @@ impl Query {
     }
 }
 
-/// In small letters, and with accents as keyboards give them.
+/// Converts a name to lower case and to Unicode NFC, the form in which keyboards produce accents.
 fn folded(name: &[u8]) -> Cow<'_, [u8]> {
     match str::from_utf8(name) {
         Ok(text) if !text.is_ascii() => text
@@ -105,9 +106,9 @@ mod tests {
         ] {
             let query = Query::new(text.as_bytes());
             assert_eq!(query.fits_path(path), expected, "{text}");
-            let mut way = names(path);
-            let is_reached =
-                query.fits_name(&way.pop().unwrap()) && way.iter().all(|dir| query.may_lie_in(dir));
+            let mut components = names(path);
+            let is_reached = query.fits_name(&components.pop().unwrap())
+                && components.iter().all(|dir| query.may_lie_in(dir));
             assert!(is_reached || !expected, "{text}");
         }
     }

@@ -32,13 +32,13 @@ pub(crate) struct StreamedFile {
 }
 
 impl Journal {
-    /// The WAL in its streams.
+    /// The WAL in the journal's streams.
     #[must_use]
     pub fn streamed_wal(&self) -> StreamedWal {
         StreamedWal::new(self.streams().spans().iter().copied())
     }
 
-    /// Whether it has archived or streamed WAL.
+    /// Whether the journal has archived or streamed WAL.
     #[must_use]
     pub fn has_wal(&self) -> bool {
         !self.files.is_empty()
@@ -68,7 +68,7 @@ impl Journal {
         self.reader.blocking(find).await
     }
 
-    /// Where a timeline left its parent; none if its history is not among the files.
+    /// The position at which a timeline branched from its parent, or `None` if its history file is not in the journal.
     ///
     /// # Errors
     /// If the history cannot be read.
@@ -105,12 +105,12 @@ impl Journal {
     pub(crate) fn with_streamed_segments(&self, size: SegmentSize) -> Self {
         let (wal, mut this, mut added) = (self.streamed_wal(), self.clone(), BTreeMap::new());
         for streamed in wal.segments(size) {
-            let whole = streamed.segment.to_string();
-            if self.files.contains_key(&whole) {
+            let segment_name = streamed.segment.to_string();
+            if self.files.contains_key(&segment_name) {
                 continue;
             }
             let name = if streamed.is_whole() {
-                whole
+                segment_name
             } else {
                 WalFile::Partial(streamed.segment).to_string()
             };
@@ -135,17 +135,17 @@ impl Journal {
         this
     }
 
-    /// The streams behind the added files.
+    /// The streams behind the files that `with_streamed_segments` added.
     pub(crate) fn added_wal(&self) -> &StreamedWal {
         &self.streamed.wal
     }
 
-    /// An added file.
+    /// Looks up a file that `with_streamed_segments` added.
     pub(crate) fn streamed_file(&self, name: &str) -> Option<StreamedFile> {
         self.streamed.files.get(name).copied()
     }
 
-    /// Writes an added file and returns its length. Blocks the thread.
+    /// Writes a streamed file and returns its length. Blocks the thread.
     pub(super) fn write_streamed(
         &self,
         opener: &mut BlobOpener,
@@ -156,7 +156,7 @@ impl Journal {
         out: &mut dyn Write,
     ) -> Result<u64> {
         let segment = streamed.segment;
-        let writing = |source| RestoreError::Io {
+        let write_error = |source| RestoreError::Io {
             doing: "write",
             what: segment.to_string(),
             source,
@@ -169,15 +169,15 @@ impl Journal {
             streamed.end.0,
             |bytes| {
                 head.extend(bytes.iter().take(WAL_HEADER_LEN - head.len()));
-                out.write_all(bytes).map_err(writing)
+                out.write_all(bytes).map_err(write_error)
             },
         )?;
-        let fits = |header: WalHeader| {
+        let matches_segment = |header: WalHeader| {
             header.start == segment.start()
                 && header.segment_len == segment.size().bytes()
                 && header.timeline <= segment.timeline()
         };
-        if !WalHeader::decode(&head).is_ok_and(fits) {
+        if !WalHeader::decode(&head).is_ok_and(matches_segment) {
             return Err(bad_header(streamed.position()));
         }
         if is_also_stored {
@@ -195,7 +195,7 @@ impl Journal {
             io::BufReader::with_capacity(ZEROS_AT_ONCE, io::repeat(0).take(len - streamed.filled()));
         io::copy(&mut zeros, out)
             .and_then(|_| out.flush())
-            .map_err(writing)?;
+            .map_err(write_error)?;
         Ok(len)
     }
 }

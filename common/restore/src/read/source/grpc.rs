@@ -1,5 +1,7 @@
-//! Blobs from controllers, or, where this host holds the controller's store, from that: nothing is believed before it was
-//! opened anyway, and the way through two sockets and their encryption costs as much as decompression.
+//! Fetches blobs from controllers, or directly from the controller's store if that is on this host.
+//!
+//! Direct reads are safe, because every blob is verified when it is opened. They avoid two sockets and their
+//! encryption, which cost as much as decompression.
 
 use super::{BlobSource, Fetched};
 use crate::{RestoreError, Result, bounds::CALLS_IN_FLIGHT};
@@ -24,38 +26,38 @@ use std::{
     time::Duration,
 };
 
-/// Longest pause between attempts at one fetch: people wait for a restore.
+/// Maximum delay between retries of a fetch. It is short because an operator is waiting for the restore.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
-/// Blobs of one vault from controllers, over several connections in turn.
+/// Fetches the blobs of one vault from controllers, using several connections in rotation.
 pub struct GrpcSource {
     clients: Vec<DataServiceClient<Connection>>,
     next: AtomicUsize,
     vault: VaultId,
-    /// How long controllers may be away before a fetch fails.
+    /// How long the controllers may be unreachable before a fetch fails.
     interruption: Duration,
     here: Option<DirStore>,
-    /// The store on this host could not be read; the controllers give everything from then on.
+    /// Set once the local store has failed. From then on, all blobs come from the controllers.
     not_here: AtomicBool,
-    /// Something of that store was read.
+    /// Set once a read from the local store has succeeded.
     may_read: AtomicBool,
     /// The only secondary store that controllers may read; empty: any store.
     only_store: String,
 }
 
-/// What a controller answers for one id.
+/// A controller's answer for one ID.
 enum Answer {
     Blob(Fetched),
-    /// It lies there in the store on this host.
+    /// The blob's location in the local store.
     Here(Location),
     Nothing,
 }
 
 impl GrpcSource {
-    /// A source over these connections (`holdfast_net::client::connect_pool`).
+    /// Creates a source that uses these connections (see `holdfast_net::client::connect_pool`).
     ///
     /// # Errors
-    /// `Invalid` without a connection.
+    /// `Invalid` if there are none.
     pub fn new(connections: Vec<Connection>, vault: VaultId) -> Result<Self> {
         if connections.is_empty() {
             return Err(RestoreError::Invalid("a source needs at least one connection"));
@@ -83,29 +85,30 @@ impl GrpcSource {
         self
     }
 
-    /// A fetch fails when controllers are away for longer than that.
+    /// Sets how long the controllers may be unreachable before a fetch fails.
     #[must_use]
     pub fn within(mut self, interruption: Duration) -> Self {
         self.interruption = interruption;
         self
     }
 
-    /// Reads a controller's store itself where it can: on the same host, with the right to. That it is that store is told by
-    /// the id in its marker.
+    /// Reads the controller's store directly if it is on this host and accessible. The ID in the store's marker
+    /// confirms that it is the same store.
     #[must_use]
     pub fn reading(mut self, store: Option<&v1::LocalStore>) -> Self {
-        self.here = store.and_then(|told| {
-            let found = DirStore::open_read_only(Path::new(&told.directory)).ok()?;
-            (found.id().as_bytes()[..] == told.id[..]).then_some(found)
+        self.here = store.and_then(|reported| {
+            let found = DirStore::open_read_only(Path::new(&reported.directory)).ok()?;
+            (found.id().as_bytes()[..] == reported.id[..]).then_some(found)
         });
         tracing::debug!(directly = self.here.is_some(), "how blobs are read");
         self
     }
 
-    /// A snapshot's root object, and which store the controller has; believe the root once it is opened.
+    /// Fetches a snapshot's root object and the location of the controller's store. The root is untrusted until it has
+    /// been opened.
     ///
     /// # Errors
-    /// `NotFound`, `Denied`, `Unavailable` as the controllers say.
+    /// `NotFound`, `Denied` or `Unavailable` from the controllers.
     pub async fn root(
         connection: Connection,
         snapshot: SnapshotId,
@@ -138,11 +141,11 @@ impl GrpcSource {
         self.clients[turn % self.clients.len()].clone()
     }
 
-    async fn call(&self, ids: &[ChunkId], avoid: &Bytes, most: usize) -> Result<Vec<Option<Fetched>>> {
-        self.retry(|| self.call_once(ids, avoid, most)).await
+    async fn call(&self, ids: &[ChunkId], avoid: &Bytes, bytes_max: usize) -> Result<Vec<Option<Fetched>>> {
+        self.retry(|| self.call_once(ids, avoid, bytes_max)).await
     }
 
-    /// One call, tried again for a while when controllers are away.
+    /// Runs a call, and retries it for a limited time while the controllers are unreachable.
     async fn retry<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
         let mut backoff = Backoff::within(self.interruption).at_most(LONGEST_PAUSE);
         loop {
@@ -158,23 +161,28 @@ impl GrpcSource {
         }
     }
 
-    async fn call_once(&self, ids: &[ChunkId], avoid: &Bytes, most: usize) -> Result<Vec<Option<Fetched>>> {
-        let here = self.here.as_ref();
-        let here = here.filter(|_| avoid.is_empty() && !self.not_here.load(Ordering::Relaxed));
-        let answers = self.ask(ids, avoid, most, here).await?;
-        match here {
+    async fn call_once(
+        &self,
+        ids: &[ChunkId],
+        avoid: &Bytes,
+        bytes_max: usize,
+    ) -> Result<Vec<Option<Fetched>>> {
+        let local = self.here.as_ref();
+        let local = local.filter(|_| avoid.is_empty() && !self.not_here.load(Ordering::Relaxed));
+        let answers = self.ask(ids, avoid, bytes_max, local).await?;
+        match local {
             Some(store) => self.complete(store, ids, answers).await,
             None => Ok(answers.into_iter().map(Answer::blob).collect()),
         }
     }
 
-    /// Asks for blobs, or for places in the store `here`; of both, `most` bytes in all.
+    /// Requests blobs, or their locations if a `local` store is given. Both count towards `bytes_max`.
     async fn ask(
         &self,
         ids: &[ChunkId],
         avoid: &Bytes,
-        most: usize,
-        here: Option<&DirStore>,
+        bytes_max: usize,
+        local: Option<&DirStore>,
     ) -> Result<Vec<Answer>> {
         let request = v1::FetchRequest {
             vault: Bytes::copy_from_slice(self.vault.as_bytes()),
@@ -183,38 +191,39 @@ impl GrpcSource {
             nodes_only_header: false,
             only_stored: false,
             only_store: self.only_store.clone(),
-            read_here: here.map_or_else(Bytes::new, |store| Bytes::copy_from_slice(store.id().as_bytes())),
+            read_here: local.map_or_else(Bytes::new, |store| Bytes::copy_from_slice(store.id().as_bytes())),
         };
-        self.answers(request, most).await
+        self.answers(request, bytes_max).await
     }
 
-    async fn answers(&self, request: v1::FetchRequest, most: usize) -> Result<Vec<Answer>> {
-        let (count, are_places) = (
+    /// Sends a request and collects one answer per ID. Blobs that exceed `bytes_max` in total count as absent.
+    async fn answers(&self, request: v1::FetchRequest, bytes_max: usize) -> Result<Vec<Answer>> {
+        let (count, wants_locations) = (
             request.ids.len() / ChunkId::LEN,
             request.only_stored || !request.read_here.is_empty(),
         );
         let fetch = |status: tonic::Status| RestoreError::Fetch(Fault::from(status));
         let mut stream = self.client().fetch(request).await.map_err(fetch)?.into_inner();
         let mut answers = Vec::with_capacity(count);
-        let mut left = most;
+        let mut remaining = bytes_max;
         while let Some(message) = stream.message().await.map_err(fetch)? {
             if message.blobs.len() > count - answers.len() {
                 return Err(RestoreError::Protocol("more blobs than ids"));
             }
             for fetched in message.blobs {
-                let (answer, len) = Answer::of(fetched, are_places);
+                let (answer, len) = Answer::of(fetched, wants_locations);
                 if len > BLOB_MAX {
                     return Err(RestoreError::Protocol("a blob is longer than any can be"));
                 }
-                let rest = left.checked_sub(len);
-                left = rest.unwrap_or(left);
+                let rest = remaining.checked_sub(len);
+                remaining = rest.unwrap_or(remaining);
                 answers.push(if rest.is_some() { answer } else { Answer::Nothing });
             }
         }
         if answers.len() == count {
             Ok(answers)
         } else {
-            // The stream ended early, as when a controller stops: another one may answer in full.
+            // The stream ended early, for example because the controller stopped. Another one may answer in full.
             Err(RestoreError::Fetch(Fault::new(
                 holdfast_core::ErrorKind::Unavailable,
                 "the controller's answer ended early",
@@ -222,14 +231,17 @@ impl GrpcSource {
         }
     }
 
-    /// Reads places of the store on this host. Who may see it need not have the right to read what is in it: that is found out with
-    /// the first one, and not told of each.
+    /// Reads blobs from the local store. A user who can open the store may still be denied its packs, so one probe
+    /// comes first, rather than reporting a failure for every blob.
     async fn read_here(
         &self,
         store: &DirStore,
-        places: &[Location],
+        locations: &[Location],
     ) -> std::result::Result<Vec<Option<Bytes>>, StoreError> {
-        if let Some(first) = places.first().filter(|_| !self.may_read.load(Ordering::Relaxed)) {
+        if let Some(first) = locations
+            .first()
+            .filter(|_| !self.may_read.load(Ordering::Relaxed))
+        {
             match store
                 .get_range(&ObjectName::pack(&first.pack), u64::from(first.offset), 1)
                 .await
@@ -239,18 +251,19 @@ impl GrpcSource {
                 Err(_) => {}
             }
         }
-        read_places(store, places).await
+        read_places(store, locations).await
     }
 
-    /// Reads what lies here. What is not as it should be, the controllers are asked for: they look for another copy.
+    /// Resolves the answers by reading from the local store. Blobs that are unreadable or wrong there are requested
+    /// from the controllers, which look for another copy.
     async fn complete(
         &self,
         store: &DirStore,
         ids: &[ChunkId],
         answers: Vec<Answer>,
     ) -> Result<Vec<Option<Fetched>>> {
-        let places: Vec<Location> = answers.iter().filter_map(Answer::here).collect();
-        let read = match self.read_here(store, &places).await {
+        let locations: Vec<Location> = answers.iter().filter_map(Answer::here).collect();
+        let read = match self.read_here(store, &locations).await {
             Ok(read) => read,
             Err(error) => {
                 if error.is_denied() {
@@ -259,30 +272,30 @@ impl GrpcSource {
                     tracing::warn!(%error, "the store on this host cannot be read; the controllers are asked for everything");
                 }
                 self.not_here.store(true, Ordering::Relaxed);
-                vec![None; places.len()]
+                vec![None; locations.len()]
             }
         };
         let mut read = read.into_iter();
         let mut blobs = Vec::with_capacity(ids.len());
-        let (mut again, mut bytes) = (Vec::new(), 0);
+        let (mut failed_indexes, mut bytes) = (Vec::new(), 0);
         for (answer, id) in answers.into_iter().zip(ids) {
-            let Answer::Here(place) = answer else {
+            let Answer::Here(location) = answer else {
                 blobs.push(answer.blob());
                 continue;
             };
             let blob = read.next().flatten().filter(|blob| is_of(*id, blob));
             if blob.is_none() {
-                again.push(blobs.len());
-                bytes += place.len as usize;
+                failed_indexes.push(blobs.len());
+                bytes += location.len as usize;
             }
-            blobs.push(blob.map(|blob| (blob, Some(place.pack))));
+            blobs.push(blob.map(|blob| (blob, Some(location.pack))));
         }
-        let lost: Vec<ChunkId> = again.iter().map(|at| ids[*at]).collect();
-        if !lost.is_empty() {
-            // What was reckoned with is all that may come.
-            let found = self.ask(&lost, &Bytes::new(), bytes, None).await?;
-            for (at, answer) in again.into_iter().zip(found) {
-                blobs[at] = answer.blob();
+        let failed_ids: Vec<ChunkId> = failed_indexes.iter().map(|index| ids[*index]).collect();
+        if !failed_ids.is_empty() {
+            // Accept no more bytes than were budgeted for these blobs.
+            let found = self.ask(&failed_ids, &Bytes::new(), bytes, None).await?;
+            for (index, answer) in failed_indexes.into_iter().zip(found) {
+                blobs[index] = answer.blob();
             }
         }
         Ok(blobs)
@@ -290,21 +303,21 @@ impl GrpcSource {
 }
 
 impl Answer {
-    /// What was answered, and how many bytes that is. Only who asked for places is told some.
-    fn of(fetched: v1::FetchedBlob, places: bool) -> (Self, usize) {
+    /// Converts a reply, and returns the blob's length. A location is accepted only if locations were requested.
+    fn of(fetched: v1::FetchedBlob, wants_locations: bool) -> (Self, usize) {
         let pack = PackId::try_from(&fetched.pack[..]).ok();
         match pack {
             _ if !fetched.blob.is_empty() => {
                 let len = fetched.blob.len();
                 (Self::Blob((fetched.blob, pack)), len)
             }
-            Some(pack) if places && fetched.len > 0 => {
-                let place = Location {
+            Some(pack) if wants_locations && fetched.len > 0 => {
+                let location = Location {
                     pack,
                     offset: fetched.offset,
                     len: fetched.len,
                 };
-                (Self::Here(place), fetched.len as usize)
+                (Self::Here(location), fetched.len as usize)
             }
             _ => (Self::Nothing, 0),
         }
@@ -319,7 +332,7 @@ impl Answer {
 
     fn here(&self) -> Option<Location> {
         match self {
-            Self::Here(place) => Some(*place),
+            Self::Here(location) => Some(*location),
             Self::Blob(_) | Self::Nothing => None,
         }
     }
@@ -331,7 +344,7 @@ fn concat(ids: &[ChunkId]) -> Bytes {
     bytes.freeze()
 }
 
-/// Whether that is the blob that was asked for, by its header; what is in it is checked when it is opened.
+/// Whether the blob's header has this ID and the right length. The content is verified when the blob is opened.
 fn is_of(id: ChunkId, blob: &Bytes) -> bool {
     BlobHeader::decode(blob).is_ok_and(|header| header.id == id && header.blob_len() == blob.len())
 }
@@ -340,18 +353,18 @@ fn is_of(id: ChunkId, blob: &Bytes) -> bool {
 impl BlobSource for GrpcSource {
     async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>> {
         let mut missing = Vec::new();
-        for piece in ids.chunks(IDS_PER_QUERY) {
+        for batch in ids.chunks(IDS_PER_QUERY) {
             let request = v1::FetchRequest {
                 vault: Bytes::copy_from_slice(self.vault.as_bytes()),
-                ids: concat(piece),
+                ids: concat(batch),
                 only_stored: true,
                 only_store: self.only_store.clone(),
-                // For controllers that do not know the other.
+                // A fallback for controllers that do not support `only_stored`.
                 nodes_only_header: true,
                 ..v1::FetchRequest::default()
             };
             let answers = self.retry(|| self.answers(request.clone(), usize::MAX)).await?;
-            let absent = piece
+            let absent = batch
                 .iter()
                 .zip(answers)
                 .filter(|(_, answer)| matches!(answer, Answer::Nothing));
@@ -364,11 +377,11 @@ impl BlobSource for GrpcSource {
         if ids.len() <= IDS_PER_QUERY {
             return self.call(ids, &Bytes::new(), usize::MAX).await;
         }
-        let pieces: Vec<Vec<ChunkId>> = ids.chunks(IDS_PER_QUERY).map(<[_]>::to_vec).collect();
+        let batches: Vec<Vec<ChunkId>> = ids.chunks(IDS_PER_QUERY).map(<[_]>::to_vec).collect();
         stream::iter(
-            pieces
+            batches
                 .into_iter()
-                .map(|piece| async move { self.call(&piece, &Bytes::new(), usize::MAX).await }),
+                .map(|batch| async move { self.call(&batch, &Bytes::new(), usize::MAX).await }),
         )
         .buffered(CALLS_IN_FLIGHT)
         .try_concat()
@@ -377,10 +390,10 @@ impl BlobSource for GrpcSource {
 
     async fn fetch_within(&self, ids: &[ChunkId], bytes: usize) -> Result<Vec<Option<Fetched>>> {
         let mut blobs = Vec::with_capacity(ids.len());
-        let mut left = bytes;
-        for piece in ids.chunks(IDS_PER_QUERY) {
-            let found = self.call(piece, &Bytes::new(), left).await?;
-            left -= found.iter().flatten().map(|(blob, _)| blob.len()).sum::<usize>();
+        let mut remaining = bytes;
+        for batch in ids.chunks(IDS_PER_QUERY) {
+            let found = self.call(batch, &Bytes::new(), remaining).await?;
+            remaining -= found.iter().flatten().map(|(blob, _)| blob.len()).sum::<usize>();
             blobs.extend(found);
         }
         Ok(blobs)

@@ -1,4 +1,5 @@
-//! Blobs directly from a store, without a controller. An index of one vault is built from pack directories as blobs are requested.
+//! Fetches blobs directly from a store, without a controller. An index of one vault is built from pack directories as
+//! blobs are requested.
 
 mod directory;
 
@@ -22,9 +23,9 @@ use std::{
 };
 use tokio::sync::{OnceCell, Semaphore};
 
-/// Most directories that are read before checking again whether the requested blobs were found.
+/// Maximum number of pack directories that are read before checking again whether the requested blobs were found.
 const SCAN_BATCH_MAX: usize = 512;
-/// Unreadable packs that are named in the log.
+/// Maximum number of unreadable packs that are logged.
 const WARNINGS_MAX: usize = 20;
 
 /// Blobs of one vault from one store. Damaged packs yield the blobs that can still be found in them.
@@ -43,15 +44,15 @@ pub struct StoreSource {
 
 #[derive(Default)]
 struct Faults {
-    /// Packs with a damaged directory.
+    /// The number of packs with a damaged directory.
     damaged: usize,
     /// A pack that this user may not read.
     denied: Option<PackId>,
-    /// Packs that may belong to this vault and that the service refuses, with its reason.
+    /// Packs that may belong to this vault but that the storage service refuses to return, with its reason.
     unreadable: BTreeMap<PackId, String>,
 }
 
-/// Where one blob lies. Packs are numbered, so that a location takes 12 bytes instead of 40.
+/// The location of a blob. The pack is an index, so that a location takes 12 bytes instead of 40.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Location {
     pack: u32,
@@ -59,7 +60,7 @@ struct Location {
     len: u32,
 }
 
-/// Locations by id; nearly every id has one.
+/// Blob locations by ID. Nearly every ID has only one.
 #[derive(Default)]
 struct Index {
     first: HashMap<ChunkId, Location>,
@@ -92,10 +93,10 @@ impl Index {
 }
 
 impl StoreSource {
-    /// Reads the directories of all packs of that vault.
+    /// Reads the directories of all of the vault's packs.
     ///
     /// # Errors
-    /// Those of the store; damaged or unreadable packs are not errors.
+    /// Store errors. Damaged or unreadable packs are not errors.
     pub async fn open(store: Arc<dyn Store>, vault: VaultId) -> Result<Self> {
         let packs = Self::list(&*store).await?;
         let source = Self::lazy(store, vault, packs);
@@ -103,7 +104,7 @@ impl StoreSource {
         Ok(source)
     }
 
-    /// All packs of a store.
+    /// Lists all packs of a store.
     pub(crate) async fn list(store: &dyn Store) -> Result<Vec<Candidate>> {
         let (mut packs, mut last) = (Vec::new(), None);
         loop {
@@ -121,7 +122,7 @@ impl StoreSource {
         }
     }
 
-    /// Searches these packs in order, and only as far as the requested blobs require.
+    /// Creates a source that searches these packs in order, and only as far as the requested blobs require.
     pub(crate) fn lazy(store: Arc<dyn Store>, vault: VaultId, packs: Vec<Candidate>) -> Self {
         Self {
             store,
@@ -134,19 +135,19 @@ impl StoreSource {
         }
     }
 
-    /// Packs whose directory was found to be damaged.
+    /// The number of packs whose directory was found to be damaged.
     #[must_use]
     pub fn damaged_packs(&self) -> usize {
         self.faults.lock().damaged
     }
 
-    /// Blobs that were found.
+    /// The number of blobs indexed so far.
     #[must_use]
     pub fn blobs(&self) -> usize {
         self.index.read().first.len()
     }
 
-    /// The packs that the service has refused, with its reason.
+    /// The packs that the storage service has refused, with its reason.
     pub(crate) fn unreadable(&self) -> BTreeMap<PackId, String> {
         self.faults.lock().unreadable.clone()
     }
@@ -169,7 +170,7 @@ impl StoreSource {
             .await
     }
 
-    /// Indexes packs in growing batches until `is_enough` or none is left.
+    /// Indexes packs in growing batches, until `is_enough` returns true or no pack is left.
     async fn scan_until(&self, is_enough: impl Fn(&Index) -> bool) -> Result<()> {
         let is_done = || is_enough(&self.index.read());
         while !is_done() {
@@ -230,7 +231,7 @@ impl StoreSource {
         tracing::warn!(%error, "skipping data that cannot be read");
     }
 
-    /// Reads these packs in full, and passes on the blobs that each one contains.
+    /// Reads these packs in full, and calls `found` with the blobs in each.
     async fn salvage(&self, packs: Vec<usize>, mut found: impl FnMut(usize, &[PackEntry])) -> Result<()> {
         let mut reads = stream::iter(packs)
             .map(|at| async move { (at, directory::salvage(&*self.store, self.packs[at].id).await) })
@@ -268,9 +269,9 @@ impl StoreSource {
         if let Some(found) = self.read_any(locations, bad).await? {
             return Ok(Some(found));
         }
-        // A blob that this user may not read is not missing.
+        // Fail rather than report a blob as missing if it could be in a pack that this user may not read.
         self.has(&id).await?;
-        // It is most likely in a refused pack, which does not justify downloading the whole store.
+        // The blob is most likely in a refused pack, which does not justify downloading the whole store.
         if !self.faults.lock().unreadable.is_empty() {
             return Ok(None);
         }
@@ -299,7 +300,7 @@ impl StoreSource {
     }
 }
 
-/// Blobs of one pack that are read together: (their places in the answer, locations), by offset.
+/// Blobs of one pack that are fetched in a single read, sorted by offset. Each has its index in the result.
 type Run = Vec<(usize, Location)>;
 
 #[async_trait]
@@ -322,16 +323,16 @@ impl BlobSource for StoreSource {
 
     async fn fetch_within(&self, ids: &[ChunkId], bytes: usize) -> Result<Vec<Option<Fetched>>> {
         self.locate(ids).await?;
-        let mut left = bytes;
-        let mut beyond = vec![false; ids.len()];
+        let mut remaining = bytes;
+        let mut over_limit = vec![false; ids.len()];
         let mut wanted: Run = ids
             .iter()
             .enumerate()
             .filter_map(|(at, id)| self.index.read().first.get(id).map(|location| (at, *location)))
             .filter(|(at, location)| {
-                let rest = left.checked_sub(location.len as usize);
-                beyond[*at] = rest.is_none();
-                left = rest.unwrap_or(left);
+                let rest = remaining.checked_sub(location.len as usize);
+                over_limit[*at] = rest.is_none();
+                remaining = rest.unwrap_or(remaining);
                 rest.is_some()
             })
             .collect();
@@ -352,7 +353,7 @@ impl BlobSource for StoreSource {
         }
         drop(reads);
         for (at, id) in ids.iter().enumerate() {
-            if answers[at].is_none() && !beyond[at] {
+            if answers[at].is_none() && !over_limit[at] {
                 answers[at] = self.fetch_one(*id, &[]).await?;
             }
         }
@@ -386,6 +387,7 @@ impl BlobSource for StoreSource {
     }
 }
 
+/// Whether `next` is in the same pack and close enough to be read together with the run.
 fn joins(run: &Run, next: Location) -> bool {
     match (run.first(), run.last()) {
         (Some((_, first)), Some((_, last))) => {
@@ -399,7 +401,7 @@ fn joins(run: &Run, next: Location) -> bool {
 }
 
 impl StoreSource {
-    /// What a run holds; nothing when it cannot be read, and then its blobs are tried one by one.
+    /// Reads the blobs of a run. Returns none if the read fails, so that the caller tries them one by one.
     async fn read_run(&self, run: Run) -> Result<Vec<(usize, Fetched)>> {
         let Some(first) = run.first().map(|(_, location)| *location) else {
             return Ok(Vec::new());

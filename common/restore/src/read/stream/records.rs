@@ -10,7 +10,7 @@ use holdfast_repo::stream::Batch;
 pub struct StreamRecords {
     reader: StreamReader,
     stream: StreamId,
-    /// The next part to look at.
+    /// The index of the next part to read.
     index: usize,
     /// The next byte to return.
     offset: u64,
@@ -19,7 +19,7 @@ pub struct StreamRecords {
     from_time: UnixMillis,
     until_time: UnixMillis,
     until_offset: u64,
-    /// Returned by the first call.
+    /// An error that the first call returns.
     pending: Option<StreamError>,
     is_finished: bool,
 }

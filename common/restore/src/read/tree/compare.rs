@@ -1,5 +1,7 @@
-//! What differs between two snapshots: both trees side by side, without what they share. A node that
-//! stands in both is not read, so that the cost is that of the difference and not of the trees.
+//! Compares two snapshots by walking their trees side by side.
+//!
+//! Nodes that both snapshots share are not read, so the cost depends on the size of the difference and not on the size
+//! of the trees.
 
 use super::{Snapshot, TreeEntry, ordered};
 use crate::{BlobOpener, Fetched, RestoreError, Result, path::join_path};
@@ -15,52 +17,54 @@ use std::{
     vec,
 };
 
-/// Directories that differ and whose nodes are asked for together.
+/// Number of differing directories whose nodes are fetched in one request.
 const AHEAD: usize = 32;
-/// Differences of one directory that are found before they are told: it may be of any size.
+/// Maximum number of differences buffered per directory before they are reported. A directory can be of any size.
 const FOUND_MAX: usize = 1024;
 
-/// In what respects one entry changed.
+/// The attributes of an entry that changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Change {
-    /// It is of another type.
+    /// The file type changed.
     pub kind: bool,
-    /// Content, target or device number; for directories what is in them is told by itself.
+    /// The content, link target or device number changed. A directory's children are reported separately.
     pub content: bool,
     /// Permission bits.
     pub mode: bool,
     /// Owner or group.
     pub owner: bool,
-    /// Time of the last change of content.
+    /// Modification time.
     pub mtime: bool,
 }
 
-/// One path that is not the same in both.
+/// A path that differs between the two snapshots.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Difference {
-    /// Only the second has it.
+    /// The path exists only in the second snapshot.
     Added(TreeEntry),
-    /// Only the first has it.
+    /// The path exists only in the first snapshot.
     Removed(TreeEntry),
-    /// Both have it.
+    /// The path exists in both snapshots.
     Changed {
         /// Absolute path; bytes, not UTF-8.
         path: Vec<u8>,
-        /// As it was.
+        /// The entry in the first snapshot.
         before: Entry,
-        /// As it is.
+        /// The entry in the second snapshot.
         after: Entry,
-        /// In what respects.
+        /// The attributes that changed.
         change: Change,
     },
 }
 
-/// Tells `visit` everything that differs from `before` to `after`: directory by directory, names in order.
-/// Content is compared by ids, so content that was recorded in another form counts as changed. `visit` runs
+/// Calls `visit` for each difference between `before` and `after`, directory by directory in name order.
+///
+/// Content is compared by ID, so identical content that was stored in a different form counts as changed. `visit` runs
 /// on a blocking thread.
 ///
 /// # Errors
-/// `Invalid` for snapshots of different vaults, whose ids cannot be compared; those of reading nodes.
+/// `Invalid` if the snapshots belong to different vaults, whose IDs are not comparable. Also fails if a node cannot be
+/// read.
 pub async fn compare(
     before: &Snapshot,
     after: &Snapshot,
@@ -75,7 +79,7 @@ pub async fn compare(
     let reader = before.reader.clone();
     reader
         .blocking(move |opener| {
-            // Both are of one vault, and its blobs come from wherever the first one's do.
+            // Both snapshots are in the same vault, so the first one's reader can fetch all blobs.
             let mut comparison = Comparison {
                 opener,
                 visit: &mut visit,
@@ -90,35 +94,36 @@ struct Comparison<'c> {
     visit: &'c mut dyn FnMut(Difference) -> ControlFlow<()>,
 }
 
-/// A directory in both that differs.
+/// A directory that exists in both snapshots with different content.
 struct Pair {
     path: Vec<u8>,
     nodes: [ChunkId; 2],
     depth: usize,
 }
 
-/// What is left to tell of one directory.
+/// The remaining work for one directory.
 struct Frame {
-    /// Found already.
+    /// Differences that were found but not yet reported.
     rest: vec::IntoIter<Found>,
-    /// Nodes of directories among that.
+    /// Prefetched nodes of the subdirectories in `rest`.
     ahead: HashMap<ChunkId, Fetched>,
-    /// Not looked at yet.
+    /// The part of the directory that has not been compared yet.
     sides: Option<Sides>,
 }
 
-/// A directory in both while it is compared.
+/// The position in both versions of a directory that is being compared.
 struct Sides {
     path: Vec<u8>,
     cursors: [Cursor; 2],
-    /// Its top nodes.
+    /// The prefetched top nodes of both versions.
     ahead: HashMap<ChunkId, Fetched>,
     depth: usize,
 }
 
+/// A result of comparing a directory, waiting to be reported or descended into.
 enum Found {
     Told(Box<Difference>),
-    /// Everything below one that only one side has.
+    /// A subtree that exists on one side only.
     Whole(TreeEntry, Side),
     Below(Pair),
 }
@@ -150,6 +155,7 @@ impl Comparison<'_> {
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Reports `found` to the visitor, descending into differing subdirectories depth first.
     fn tell(&mut self, found: Vec<Found>) -> Flow {
         let mut stack = vec![Frame {
             rest: found.into_iter(),
@@ -206,7 +212,7 @@ impl Comparison<'_> {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Everything at and below something that only one side has.
+    /// Reports every entry of a subtree that exists on one side only.
     fn whole(&mut self, entry: TreeEntry, side: Side) -> Flow {
         let visit = &mut self.visit;
         ordered::walk(self.opener, entry, &mut |entry| match side {
@@ -215,13 +221,13 @@ impl Comparison<'_> {
         })
     }
 
-    /// What differs in one directory, from where it was left.
+    /// Continues comparing one directory and returns the next batch of differences.
     fn compare_some(&mut self, sides: &mut Sides) -> Result<Vec<Found>> {
         let mut found = Vec::new();
         let Sides {
             path,
             cursors: [before, after],
-            ahead,
+            ahead: prefetched,
             depth,
         } = sides;
         while found.len() < FOUND_MAX {
@@ -236,8 +242,8 @@ impl Comparison<'_> {
                 (Some(_), None) => Ordering::Less,
                 (Some(a), Some(b)) => a.first().cmp(b.first()),
             };
-            // A node is opened where it may hold what comes next: the one that begins first; of two that
-            // begin alike the one that holds more, which may have the other one in it.
+            // Open the node that may contain the next entry, which is the one that starts first. If both start at the
+            // same name, open the larger one, because it may contain the other.
             let (open_before, open_after) = match (before.head(), after.head()) {
                 (Some(Item::Node(a)), Some(Item::Node(b))) if order == Ordering::Equal => {
                     (a.count >= b.count, b.count >= a.count)
@@ -248,10 +254,10 @@ impl Comparison<'_> {
                 ),
             };
             if open_before {
-                before.open(self.opener, ahead)?;
+                before.open(self.opener, prefetched)?;
             }
             if open_after {
-                after.open(self.opener, ahead)?;
+                after.open(self.opener, prefetched)?;
             }
             if open_before || open_after {
                 continue;
@@ -274,7 +280,7 @@ impl Comparison<'_> {
     }
 }
 
-/// What there is to tell of one path.
+/// Compares the two entries at one path and appends the results to `found`.
 fn pair(path: Vec<u8>, before: Option<Entry>, after: Option<Entry>, depth: usize, found: &mut Vec<Found>) {
     let (before, after) = match (before, after) {
         (None, None) => return,
@@ -285,7 +291,7 @@ fn pair(path: Vec<u8>, before: Option<Entry>, after: Option<Entry>, depth: usize
     let change = change(&before, &after);
     let kinds = (before.kind.clone(), after.kind.clone());
     if change.kind && matches!(kinds, (EntryKind::Dir { .. }, _) | (_, EntryKind::Dir { .. })) {
-        // What is in the directory goes or comes with it.
+        // The directory's children are added or removed with it.
         let entry = |entry| TreeEntry {
             path: path.clone(),
             entry,
@@ -335,9 +341,9 @@ fn change(before: &Entry, after: &Entry) -> Change {
     }
 }
 
-/// One side of a directory: entries in order, and nodes that were not opened.
+/// A position in one version of a directory: the remaining entries and unopened nodes.
 struct Cursor {
-    /// The next one is last.
+    /// In reverse name order, so that the next item is last.
     stack: Vec<Item>,
 }
 
@@ -354,7 +360,7 @@ struct Unopened {
 }
 
 impl Item {
-    /// Nothing in it has a lower name.
+    /// A lower bound for the names in this item.
     fn first(&self) -> &[u8] {
         match self {
             Self::Node(node) => &node.first,
@@ -396,15 +402,15 @@ impl Cursor {
         }
     }
 
-    /// Puts what is in the next node into its place.
-    fn open(&mut self, opener: &mut BlobOpener, ahead: &HashMap<ChunkId, Fetched>) -> Result<()> {
+    /// Replaces the next node with its children.
+    fn open(&mut self, opener: &mut BlobOpener, prefetched: &HashMap<ChunkId, Fetched>) -> Result<()> {
         let Some(Item::Node(node)) = self.pop() else {
             return Ok(());
         };
         if node.level > NODE_DEPTH_MAX {
             return Err(RestoreError::BadTree("a directory's nodes are nested too deeply"));
         }
-        match opener.open_node(node.id, ahead.get(&node.id))? {
+        match opener.open_node(node.id, prefetched.get(&node.id))? {
             Node::Dir(DirNode::Leaf(entries)) => {
                 let entries = entries.into_iter().rev();
                 self.stack

@@ -1,4 +1,4 @@
-//! The walk in the order of names, a little ahead of itself among siblings.
+//! Walks a tree in name order, prefetching the nodes of upcoming siblings.
 
 use super::TreeEntry;
 use crate::{BlobOpener, Fetched, RestoreError, Result, path::join_path};
@@ -9,7 +9,7 @@ use holdfast_core::{
 use holdfast_repo::{DirNode, Entry, EntryKind, Node};
 use std::{collections::HashMap, ops::ControlFlow, vec};
 
-/// Siblings whose nodes are asked for together.
+/// Number of siblings whose nodes are fetched in one request.
 const AHEAD: usize = 32;
 
 /// Calls `each` for the entries of one directory, in order.
@@ -39,11 +39,11 @@ pub(crate) fn entries(
     Ok(())
 }
 
-/// What is left to visit of one node.
+/// The unvisited children of one node.
 struct Frame {
     path: Vec<u8>,
     rest: Rest,
-    /// Nodes of the next siblings.
+    /// Prefetched nodes of the next siblings.
     ahead: HashMap<ChunkId, Fetched>,
     level: usize,
     depth: usize,
@@ -67,10 +67,10 @@ pub(super) fn walk(
     let EntryKind::Dir { node, .. } = kind else {
         return Ok(ControlFlow::Continue(()));
     };
-    let only = Rest::Nodes(vec![node].into_iter());
+    let top_node = Rest::Nodes(vec![node].into_iter());
     let mut stack = vec![Frame {
         path,
-        rest: only,
+        rest: top_node,
         ahead: HashMap::new(),
         level: 0,
         depth: 0,
@@ -117,7 +117,7 @@ pub(super) fn walk(
         if level > NODE_DEPTH_MAX || depth > DIR_DEPTH_MAX {
             return Err(RestoreError::BadTree("directories are nested too deeply").at(&path));
         }
-        // Kept when the same node is still to come: equal directories share theirs.
+        // Clone instead of removing: identical directories share a node, so it may be needed again.
         let fetched = frame.ahead.get(&node).cloned();
         let opened = opener
             .open_node(node, fetched.as_ref())

@@ -1,4 +1,4 @@
-//! One page of a directory. Index nodes count their entries, so only the nodes of that page are read.
+//! Lists a directory page by page. Index nodes count their entries, so only the nodes of the requested page are read.
 
 use super::{Snapshot, TreeEntry};
 use crate::{BlobOpener, RestoreError, Result, path::join_path};

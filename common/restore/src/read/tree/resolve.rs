@@ -1,4 +1,4 @@
-//! From what people write to places in a snapshot's trees.
+//! Resolves user-supplied paths to entries in a snapshot's trees.
 
 use super::{Snapshot, TreeEntry, child};
 use crate::{
@@ -7,30 +7,30 @@ use crate::{
 };
 use holdfast_repo::{Entry, EntryKind};
 
-/// A part of one tree.
+/// The location of an entry in one of the snapshot's trees.
 #[derive(Debug, Clone)]
 pub(crate) struct Chosen {
-    /// Which tree, by its place in the root.
+    /// Index of the tree in the root object.
     pub(crate) tree: usize,
-    /// Names below the tree's own path; none for all of it.
+    /// Path components relative to the tree's path; empty for the whole tree.
     pub(crate) below: Vec<Vec<u8>>,
-    /// What is there.
+    /// The entry at this location.
     pub(crate) entry: Entry,
 }
 
 impl Snapshot {
-    /// Everything that a path means: one entry, or all trees below it.
+    /// Resolves a path to its entry or, if it has none, to all trees below it.
     pub(crate) fn choose(&self, opener: &mut BlobOpener, path: &[u8]) -> Result<Vec<Chosen>> {
         match self.find(opener, path) {
             Err(RestoreError::NoSuchPath(_)) => {}
-            outcome => return outcome.map(|chosen| vec![chosen]),
+            outcome => return outcome.map(|resolved| vec![resolved]),
         }
-        let wanted = names(path);
+        let components = names(path);
         let trees = self.root.sealed.trees.iter().enumerate();
         let below: Vec<Chosen> = trees
-            .filter(|(_, tree)| names(&tree.path).starts_with(&wanted))
-            .map(|(at, tree)| Chosen {
-                tree: at,
+            .filter(|(_, tree)| names(&tree.path).starts_with(&components))
+            .map(|(index, tree)| Chosen {
+                tree: index,
                 below: Vec::new(),
                 entry: tree.entry.clone(),
             })
@@ -42,22 +42,24 @@ impl Snapshot {
         }
     }
 
-    /// The one entry that a path means. Read as absolute first, whether or not it begins with a slash
-    /// (in the innermost tree that holds it); then, without one, as relative to each tree.
+    /// Resolves a path to a single entry.
+    ///
+    /// The path is first treated as absolute, with or without a leading slash, in the innermost tree that contains it.
+    /// A path without a leading slash is then tried relative to each tree.
     pub(super) fn find(&self, opener: &mut BlobOpener, path: &[u8]) -> Result<Chosen> {
-        let wanted = names(path);
+        let components = names(path);
         let trees = &self.root.sealed.trees;
-        let mut places: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
-        for (at, tree) in trees.iter().enumerate() {
-            if let Some(below) = wanted.strip_prefix(&names(&tree.path)[..]) {
-                places.push((at, below.to_vec()));
+        let mut candidates: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
+        for (index, tree) in trees.iter().enumerate() {
+            if let Some(below) = components.strip_prefix(&names(&tree.path)[..]) {
+                candidates.push((index, below.to_vec()));
             }
         }
-        places.sort_by_key(|(_, below)| below.len());
-        if !path.starts_with(b"/") && !wanted.is_empty() {
-            places.extend((0..trees.len()).map(|at| (at, wanted.clone())));
+        candidates.sort_by_key(|(_, below)| below.len());
+        if !path.starts_with(b"/") && !components.is_empty() {
+            candidates.extend((0..trees.len()).map(|index| (index, components.clone())));
         }
-        for (tree, below) in places {
+        for (tree, below) in candidates {
             if let Some(entry) =
                 descend(opener, trees[tree].entry.clone(), &below).map_err(|error| error.at(path))?
             {
@@ -79,10 +81,10 @@ impl Snapshot {
 
     /// The trees at or below a path.
     pub(super) fn trees_below(&self, path: &[u8]) -> Vec<TreeEntry> {
-        let wanted = names(path);
+        let components = names(path);
         let trees = self.root.sealed.trees.iter();
         trees
-            .filter(|tree| names(&tree.path).starts_with(&wanted))
+            .filter(|tree| names(&tree.path).starts_with(&components))
             .map(|tree| TreeEntry {
                 path: tree.path.clone(),
                 entry: tree.entry.clone(),
@@ -91,7 +93,7 @@ impl Snapshot {
     }
 }
 
-/// The entry that names lead to from a directory.
+/// Follows the path components `below` from the directory `start`.
 pub(crate) fn descend(opener: &mut BlobOpener, start: Entry, below: &[Vec<u8>]) -> Result<Option<Entry>> {
     let mut entry = start;
     for name in below {

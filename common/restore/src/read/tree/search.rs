@@ -1,22 +1,23 @@
-//! A directory looked through in the order of names: some nodes are fetched together, and leaves in which nothing
-//! is looked for are not read.
+//! Looks up a series of names in a directory, in ascending order.
+//!
+//! Nodes are fetched in batches, and leaves that cannot contain a requested name are not read.
 
 use crate::{BlobOpener, Fetched, RestoreError, Result};
 use holdfast_core::ChunkId;
 use holdfast_repo::{DirSearch, Entry, Node, Sought};
 use std::collections::HashMap;
 
-/// Nodes that are asked for together.
+/// Number of nodes that are fetched in one request.
 const AHEAD: usize = 32;
 
-/// Where the search stands.
+/// The current position of a search in one directory.
 pub(crate) struct Search {
     names: DirSearch,
     ahead: HashMap<ChunkId, Fetched>,
 }
 
 impl Search {
-    /// Before the first entry of the directory whose top node is `top`.
+    /// Starts a search before the first entry of the directory whose top node is `top`.
     pub(crate) fn new(top: ChunkId) -> Self {
         Self {
             names: DirSearch::new(Some(top)),
@@ -24,7 +25,7 @@ impl Search {
         }
     }
 
-    /// The entry of that name, which must be greater than those looked for before.
+    /// Returns the entry called `name`, which must sort after all names requested before.
     pub(crate) fn take(&mut self, opener: &mut BlobOpener, name: &[u8]) -> Result<Option<Entry>> {
         loop {
             match self.names.seek(name) {

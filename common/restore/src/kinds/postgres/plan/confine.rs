@@ -1,4 +1,4 @@
-//! Whether all that a restore writes to, and the server's replay after it, may be written to on this host.
+//! Checks that this host allows every location that a restore, or the subsequent WAL replay, writes to.
 
 use crate::{
     AllowedTargets, RestoreError, Result, error::postgres::PostgresError, kinds::postgres::TablespaceTarget,
@@ -6,9 +6,10 @@ use crate::{
 use holdfast_postgres::TablespaceMap;
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, path::Path};
 
-/// Refuses what is not allowed before anything is written.
+/// Refuses disallowed locations before anything is written.
 ///
-/// `map` is the `tablespace_map` that the server gets: it makes its links by it, and may find more in it than the backup has.
+/// `map` is the `tablespace_map` that the server gets. The server creates its links from it, and it may list more
+/// tablespaces than the backup has.
 pub(crate) fn check(
     allowed: &AllowedTargets,
     dir: &Path,
@@ -23,14 +24,14 @@ pub(crate) fn check(
         what: "the backup's tablespace_map".into(),
         source,
     })?;
-    for known in map.tablespaces() {
-        let dir = Path::new(OsStr::from_bytes(&known.path));
-        place(allowed, &format!("tablespace {}", known.oid), dir)?;
+    for mapped in map.tablespaces() {
+        let dir = Path::new(OsStr::from_bytes(&mapped.path));
+        place(allowed, &format!("tablespace {}", mapped.oid), dir)?;
     }
     Ok(())
 }
 
-/// Refuses one place.
+/// Refuses `dir` unless it is allowed. `what` names it in the error.
 pub(crate) fn place(allowed: &AllowedTargets, what: &str, dir: &Path) -> Result<()> {
     match allowed.find(dir).map_err(failed(dir))? {
         Some(_) => Ok(()),

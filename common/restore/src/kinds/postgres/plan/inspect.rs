@@ -1,4 +1,4 @@
-//! What lies where a cluster is to be restored to; nothing is changed.
+//! Inspects the target directories of a cluster restore, without changing anything.
 
 use super::{Holds, Looked, LookedAt, TablespaceTarget, shared_links};
 use crate::{
@@ -25,7 +25,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Longest postmaster.pid: servers write eight lines, of which two are paths.
+/// Maximum size of `postmaster.pid`. A server writes eight lines, two of which are paths.
 const PID_FILE_MAX: usize = 64 * 1024;
 /// Entries that only a data directory has. One that lost its control file is recognised by any two.
 const LANDMARKS: [&str; 5] = [
@@ -36,21 +36,21 @@ const LANDMARKS: [&str; 5] = [
     "pg_twophase",
 ];
 
-/// Looks at all targets.
+/// Inspects the data directory and all tablespace targets.
 ///
 /// # Errors
-/// `Corrupt` for a control file that cannot be read; those of the file system.
+/// `Corrupt` if the control file is invalid, or a file system error.
 pub(crate) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Result<Looked> {
     let allowed = request.allowed.as_ref();
     let dir = target_dir::look(&request.dir, allowed)?;
-    let ((holds, control), running) = match &dir {
+    let ((content, control), running_pid) = match &dir {
         None => ((Holds::Nothing, None), None),
         Some(dir) => (
             holds(dir.as_fd(), &request.dir)?,
             running(dir.as_fd(), &request.dir)?,
         ),
     };
-    let mut sent_elsewhere = Vec::new();
+    let mut relocated = Vec::new();
     let mut found = Vec::with_capacity(tablespaces.len());
     for target in tablespaces {
         let real_dir = real(&target.dir)?;
@@ -61,7 +61,7 @@ pub(crate) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Resul
         let link = dir.as_ref().and_then(|dir| link(dir.as_fd(), target.oid));
         let is_linked = link.is_some_and(|link| real(&link).is_ok_and(|link| link == real_dir));
         if !is_linked {
-            sent_elsewhere.push(target.oid);
+            relocated.push(target.oid);
         }
         found.push(LookedAt {
             dir: real_dir,
@@ -69,14 +69,14 @@ pub(crate) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Resul
             is_linked,
         });
     }
-    if let (None, Some(dir)) = (running, &dir) {
-        shared_links::refuse(dir.as_fd(), &request.dir, &sent_elsewhere)?;
+    if let (None, Some(dir)) = (running_pid, &dir) {
+        shared_links::refuse(dir.as_fd(), &request.dir, &relocated)?;
     }
     Ok(Looked {
         dir: real(&request.dir)?,
-        holds,
+        holds: content,
         control,
-        running,
+        running: running_pid,
         tablespaces: found,
     })
 }
@@ -94,7 +94,7 @@ fn real(path: &Path) -> Result<PathBuf> {
     })
 }
 
-/// What is there, and the control file of a cluster.
+/// Classifies the content of the data directory. For a cluster, also returns its control file.
 fn holds(dir: BorrowedFd<'_>, path: &Path) -> Result<(Holds, Option<Vec<u8>>)> {
     if files::is_empty_but(dir, marker::NAME.as_bytes()).map_err(listing(path))? {
         return Ok((Holds::Nothing, None));
@@ -104,27 +104,27 @@ fn holds(dir: BorrowedFd<'_>, path: &Path) -> Result<(Holds, Option<Vec<u8>>)> {
         Err(_) => None,
     };
     if let Some(bytes) = control {
-        let holds = match ControlFile::decode(&bytes) {
+        let content = match ControlFile::decode(&bytes) {
             Ok(control) => Holds::Cluster(control.system_id),
             Err(source) => by_its_wal(dir).ok_or_else(|| PostgresError::File {
                 what: path.join("global/pg_control").display().to_string(),
                 source,
             })?,
         };
-        return Ok((holds, Some(bytes)));
+        return Ok((content, Some(bytes)));
     }
-    let note = files::read(dir, marker::NAME.as_bytes(), marker::LEN_MAX)?;
-    let holds = match note.as_deref().and_then(Marker::parse) {
+    let marker_bytes = files::read(dir, marker::NAME.as_bytes(), marker::LEN_MAX)?;
+    let content = match marker_bytes.as_deref().and_then(Marker::parse) {
         Some((system_id, _)) => Holds::Unfinished(system_id),
         None if files::is_empty_but(dir, directory::NAME.as_bytes()).map_err(listing(path))? => {
             Holds::Wal(directory::system_id(dir)?)
         }
         None => by_its_wal(dir).unwrap_or(Holds::Something),
     };
-    Ok((holds, None))
+    Ok((content, None))
 }
 
-/// A data directory without a readable control file. Its WAL says whose it is, and may hold the last commits.
+/// Identifies a data directory without a readable control file by its WAL, which may also hold the last commits.
 fn by_its_wal(dir: BorrowedFd<'_>) -> Option<Holds> {
     LANDMARKS
         .iter()
@@ -133,7 +133,7 @@ fn by_its_wal(dir: BorrowedFd<'_>) -> Option<Holds> {
     Some(Holds::Wal(Some(directory::system_id(dir).ok()??)))
 }
 
-/// Refuses a directory in which a server runs now, or sessions of one.
+/// Fails if a server, or a session of a killed server, is running in the directory.
 pub(crate) fn refuse_running(dir: BorrowedFd<'_>, path: &Path) -> Result<()> {
     match running(dir, path)? {
         Some(pid) => {
@@ -144,7 +144,7 @@ pub(crate) fn refuse_running(dir: BorrowedFd<'_>, path: &Path) -> Result<()> {
     }
 }
 
-/// The process of a server that runs in a directory, by the file that it keeps there or by its working directory.
+/// The process ID of a server that runs in the directory, found through `postmaster.pid` or its working directory.
 fn running(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
     let Some(bytes) = files::read(dir, b"postmaster.pid", PID_FILE_MAX)? else {
         return Ok(server_using(dir, ".", None));
@@ -154,7 +154,7 @@ fn running(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
         .lines()
         .next()
         .and_then(|text| text.trim().parse::<i32>().ok());
-    // A single-user server writes its process as a negative number.
+    // A single-user server writes its process ID as a negative number.
     let pid = pid.and_then(i32::checked_abs).filter(|pid| *pid > 0);
     if pid.and_then(Pid::from_raw).is_some_and(is_running) {
         return Ok(pid);
@@ -168,7 +168,7 @@ fn running(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
     Ok(server_using(dir, ".", pid))
 }
 
-/// Where the link of a tablespace leads.
+/// The absolute target of a tablespace's symlink.
 pub(crate) fn link(dir: BorrowedFd<'_>, oid: u32) -> Option<PathBuf> {
     let links = open_dir(dir, b"pg_tblspc").ok()?;
     let target = fs::readlinkat(links, oid.to_string(), Vec::new()).ok()?;

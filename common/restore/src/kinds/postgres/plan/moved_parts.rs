@@ -1,5 +1,7 @@
-//! Parts of a cluster that its owner had moved elsewhere and linked to: a backup has the link alone, through which a server that
-//! starts from it would write into the files of the one it came from.
+//! Refuses backups in which part of the cluster was moved elsewhere and replaced by a symlink.
+//!
+//! The backup contains only the link. A server started from it would follow the link and write to the original
+//! cluster's files.
 
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
@@ -16,7 +18,7 @@ use holdfast_postgres::{ControlFile, Layout, Place};
 use holdfast_repo::{Entry, EntryKind};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// Refuses a backup that has such a link; on a thread that may wait.
+/// Fails if the backup contains such a symlink. Blocking.
 pub(crate) fn refuse(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
@@ -35,16 +37,17 @@ pub(crate) fn refuse(
         let (Some((_, place)), EntryKind::Dir { node, .. }) = (place, &tree.entry.kind) else {
             continue;
         };
-        let mut looking = Looking {
+        let mut finder = Looking {
             layout: Layout::new(control.version),
             place: *place,
             cancel,
         };
-        walk::walk(opener, Vec::new(), *node, Wanted::All, &mut looking)?;
+        walk::walk(opener, Vec::new(), *node, Wanted::All, &mut finder)?;
     }
     Ok(())
 }
 
+/// A tree visitor that fails at the first symlink that replaces part of the cluster.
 struct Looking<'l> {
     layout: Layout,
     place: Place,
@@ -52,11 +55,11 @@ struct Looking<'l> {
 }
 
 impl Visitor for Looking<'_> {
-    /// Relative to the tree, with `/` between names.
+    /// The directory's path relative to the tree, with `/` between names.
     type Dir = Vec<u8>;
 
-    fn enter(&mut self, above: &Vec<u8>, entry: &Entry, _: bool) -> Result<Option<Vec<u8>>> {
-        Ok(Some(below(above, &entry.name)))
+    fn enter(&mut self, parent: &Vec<u8>, entry: &Entry, _: bool) -> Result<Option<Vec<u8>>> {
+        Ok(Some(below(parent, &entry.name)))
     }
 
     fn entry(&mut self, _opener: &mut BlobOpener, dir: &Vec<u8>, entry: Entry) -> Result<()> {
@@ -71,7 +74,7 @@ impl Visitor for Looking<'_> {
         Err(PostgresError::MovedPart { path, target }.into())
     }
 
-    /// What is behind it is missed, and told, when the files are placed.
+    /// The damage is detected and reported later, when the files are restored.
     fn damaged(&mut self, _dir: &Vec<u8>, _node: ChunkId, _error: RestoreError) -> Result<()> {
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Whom a restored cluster belongs to: on another machine the account of the same name, whatever its number is there.
+//! Chooses the owner of a restored cluster. On another host, this is the account with the same name, whatever its ID is
+//! there.
 
 use crate::{
     Owners, Renumbered, RestoreError, Result, Snapshot,
@@ -9,16 +10,16 @@ use crate::{
 use holdfast_core::Accounts;
 use holdfast_repo::Entry;
 
-/// The owner that the cluster gets, and what that means for its files. Only numbers count where they are asked for.
+/// Returns the cluster's new owner and the ID mapping for its files. With `Owners::ByNumber`, names are ignored.
 ///
 /// # Errors
-/// `Conflict` where its number is somebody else's, and nobody has its name.
+/// `Conflict` if no account has the owner's name and its ID belongs to another account.
 pub(crate) fn of(snapshot: &Snapshot, owners: Owners) -> Result<(Owner, Renumbered)> {
     let sealed = &snapshot.root().sealed;
     let tree = sealed.trees.iter().find(|tree| tree.path == DATA.as_bytes());
     let tree = tree.ok_or_else(|| PostgresError::bad("it has no data directory"))?;
     let Entry { mode, uid, gid, .. } = tree.entry;
-    let here = if owners != Owners::ByNumber && rustix::process::geteuid().is_root() {
+    let local_ids = if owners != Owners::ByNumber && rustix::process::geteuid().is_root() {
         let users = accounts(Accounts::USERS)?;
         let groups = accounts(Accounts::GROUPS)?;
         let name = sealed.users.get(&uid).map(Vec::as_slice);
@@ -28,8 +29,8 @@ pub(crate) fn of(snapshot: &Snapshot, owners: Owners) -> Result<(Owner, Renumber
         (uid, gid)
     };
     let owner = Owner {
-        uid: here.0,
-        gid: here.1,
+        uid: local_ids.0,
+        gid: local_ids.1,
         group_reads: mode & 0o777 == 0o750,
     };
     let renumbered = Renumbered {
@@ -39,14 +40,14 @@ pub(crate) fn of(snapshot: &Snapshot, owners: Owners) -> Result<(Owner, Renumber
     Ok((owner, renumbered))
 }
 
-/// The number of the account that has a name. Where none has, the old number, unless that is somebody's: of accounts that are kept
-/// elsewhere nothing is known here.
+/// The ID of the local account with this name. Without such an account, the original ID is kept unless another account
+/// has it. Only local account files are consulted.
 fn here(id: u32, name: Option<&[u8]>, accounts: &Accounts) -> Result<u32, PostgresError> {
     let Some(name) = name else {
         return Ok(id);
     };
     match (accounts.number(name), accounts.name(id)) {
-        (Some(here), _) => Ok(here),
+        (Some(local), _) => Ok(local),
         (None, Some(other)) => Err(PostgresError::NoAccount {
             name: shown(name),
             id,
@@ -77,7 +78,7 @@ mod tests {
         let found = |id, name: Option<&str>| here(id, name.map(str::as_bytes), &accounts);
         assert_eq!(found(106, Some("postgres")).unwrap(), 114);
         assert_eq!(found(114, Some("postgres")).unwrap(), 114);
-        // Of no name, and of a number that nobody has here.
+        // An owner without a name, and an ID that no local account has.
         assert_eq!(found(106, None).unwrap(), 106);
         assert_eq!(found(999, Some("pgsql")).unwrap(), 999);
         let refused = found(106, Some("pgsql")).unwrap_err();

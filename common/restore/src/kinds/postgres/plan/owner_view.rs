@@ -1,7 +1,8 @@
-//! The file system as a cluster's owner may read it.
+//! Reads files with the permissions of a cluster's owner.
 //!
-//! Whoever controls a server decides which paths its configuration names, and root reads them. So each directory on the way and the
-//! file itself are checked against the owner's rights, on open handles. The agent cannot become that user: its unit forbids it.
+//! Whoever controls a server chooses the paths in its configuration, but the agent reads them as root. So every
+//! directory in a path, and the file itself, is checked against the owner's permissions, using open handles. The agent
+//! cannot switch to that user, because its systemd unit forbids it.
 
 use crate::kinds::postgres::{RunAs, files};
 use holdfast_core::limits::PG_SETTINGS_MAX;
@@ -25,14 +26,14 @@ use std::{
 const READ: u32 = 4;
 const WRITE: u32 = 2;
 const SEARCH: u32 = 1;
-/// Longest access control list that is read: 511 entries.
+/// Maximum size of an access control list (ACL), enough for 511 entries.
 const ACL_MAX: usize = 4096;
-/// Tags of its entries; see acl(5) and `linux/posix_acl.h`.
+/// ACL entry tags; see acl(5) and `linux/posix_acl.h`.
 const ACL_USER: u8 = 2;
 const ACL_GROUP_OBJ: u8 = 4;
 const ACL_GROUP: u8 = 8;
 
-/// A user with all its groups.
+/// The user and groups whose permissions are checked.
 pub(crate) struct OwnerView {
     uid: u32,
     groups: Vec<u32>,
@@ -41,7 +42,7 @@ pub(crate) struct OwnerView {
 impl OwnerView {
     pub(crate) fn of(owner: RunAs) -> Self {
         let mut groups = owner.further_groups();
-        // Not the directory's group: after `chown postgres DIR` that is still root's.
+        // Prefer the login group to the directory's group, which is still root's after `chown postgres DIR`.
         groups.extend(owner.login_group().or((owner.gid != 0).then_some(owner.gid)));
         Self {
             uid: owner.uid,
@@ -57,7 +58,7 @@ impl OwnerView {
             .zip(path.file_name())
             .ok_or(io::ErrorKind::IsADirectory)?;
         let dir = self.enter(dir)?;
-        // Opening a device may already do something.
+        // Check the type first, because opening a device can have side effects.
         match FileType::from_raw_mode(fs::statat(&dir, name, fs::AtFlags::SYMLINK_NOFOLLOW)?.st_mode) {
             FileType::RegularFile => {}
             FileType::Directory => return Err(io::ErrorKind::IsADirectory.into()),
@@ -74,7 +75,7 @@ impl OwnerView {
         dir.and_then(|dir| self.require(&dir, WRITE)).is_ok()
     }
 
-    /// Walks an absolute path that has no links.
+    /// Opens a directory by an absolute path without symlinks, checking search permission on each component.
     fn enter(&self, path: &Path) -> io::Result<OwnedFd> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let mut dir = fs::open("/", flags, Mode::empty())?;
@@ -85,15 +86,15 @@ impl OwnerView {
         Ok(dir)
     }
 
-    fn require(&self, file: impl AsFd, right: u32) -> io::Result<()> {
-        let about = fs::fstat(&file)?;
+    fn require(&self, file: impl AsFd, permission: u32) -> io::Result<()> {
+        let stat = fs::fstat(&file)?;
         let mut acl = [0; ACL_MAX];
         let path = format!("/proc/self/fd/{}", file.as_fd().as_raw_fd());
         let len = match fs::getxattr(path, "system.posix_acl_access", &mut acl[..]) {
             Err(Errno::NODATA | Errno::NOTSUP) => 0,
             len => len?,
         };
-        if self.rights((about.st_mode, about.st_uid, about.st_gid), &acl[..len]) & right == 0 {
+        if self.rights((stat.st_mode, stat.st_uid, stat.st_gid), &acl[..len]) & permission == 0 {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "the cluster's owner cannot read it",
@@ -102,7 +103,7 @@ impl OwnerView {
         Ok(())
     }
 
-    /// The user's three permission bits. With a list, the group's bits of the mode are its mask.
+    /// The user's `rwx` bits for a file. With an ACL, the mode's group bits are the ACL mask.
     fn rights(&self, (mode, uid, gid): (u32, u32, u32), acl: &[u8]) -> u32 {
         if uid == self.uid {
             return (mode >> 6) & 7;
@@ -133,7 +134,7 @@ impl OwnerView {
 impl ConfigFiles for OwnerView {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open(path)?;
-        // Files of /proc, whose content depends on who reads, have no length.
+        // Read only the reported length. Files in /proc, whose content depends on the reader, report zero.
         let len = file.metadata()?.len();
         if len > PG_SETTINGS_MAX as u64 {
             return Err(io::ErrorKind::FileTooLarge.into());

@@ -1,5 +1,5 @@
-//! What the backed-up settings require of the host that starts the server: TLS files, directories, preloaded libraries
-//! and a free port.
+//! Checks that this host provides what the backed-up settings require: TLS files, directories, preloaded libraries and
+//! a free port.
 
 use super::{owner, owner_view::OwnerView};
 use crate::{
@@ -28,7 +28,7 @@ const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
 const LOG_DIRECTORY: &str = "log_directory";
 const DEFAULT_PORT: u16 = 5432;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Most libraries that are examined.
+/// Maximum number of libraries that are checked.
 const LIBRARIES_MAX: usize = 64;
 /// Where installations keep their libraries, relative to the parent of `bin`.
 const LIBRARY_DIRS: [&str; 5] = ["lib", "lib/postgresql", "lib/pgsql", "lib64", "lib64/pgsql"];
@@ -61,7 +61,7 @@ pub async fn missing_files(snapshot: &Snapshot, backup: &Backup) -> Result<Vec<M
         .await
 }
 
-/// The address of another server on this host that the backed-up settings also name.
+/// The socket or port that the backed-up settings specify, if another server on this host already uses it.
 ///
 /// # Errors
 /// If the snapshot cannot be read.
@@ -149,7 +149,7 @@ fn find(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<Vec<
 
 type Settings<'s> = &'s dyn Fn(&str) -> Option<String>;
 
-/// The directories outside the data directory in which the server must create its sockets and logs.
+/// The socket and log directories outside the data directory to which the server's user cannot write.
 fn missing_directories(value: Settings<'_>, owner: &OwnerView) -> Vec<MissingFile> {
     let missing = |setting, path| MissingFile { setting, path };
     let sockets = socket_directories(value).into_iter();
@@ -171,7 +171,8 @@ fn socket_directories(value: Settings<'_>) -> Vec<PathBuf> {
     dirs.filter(|dir| dir.is_absolute()).collect()
 }
 
-/// PostgreSQL logs nothing about a connection that is closed without a message.
+/// The configured socket or port, if it is in use. The probe is harmless: PostgreSQL does not log a connection that is
+/// closed without a message.
 fn occupied_address(value: Settings<'_>) -> Option<String> {
     let port: u16 = value("port").map_or(Some(DEFAULT_PORT), |text| text.trim().parse().ok())?;
     let mut sockets = (socket_directories(value).into_iter()).map(|dir| dir.join(format!(".s.PGSQL.{port}")));

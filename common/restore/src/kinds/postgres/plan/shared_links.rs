@@ -1,4 +1,7 @@
-//! A copy of a data directory has its origin's links, to WAL and tablespaces: a restore over the copy would write into the origin.
+//! Refuses an in-place restore into a directory that shares WAL or tablespace links with another cluster.
+//!
+//! A copied data directory has the same symlinks as its original, so restoring over the copy would write into the
+//! original.
 
 use crate::{
     Result,
@@ -11,30 +14,31 @@ use std::{
     path::Path,
 };
 
-/// Longest `postmaster.opts`: one command line.
+/// Maximum length of `postmaster.opts`, which holds one command line.
 const OPTIONS_MAX: usize = 64 * 1024;
 
-/// Refuses links that a running server has too, or the directory that this one was copied from. Tablespaces that are `sent_elsewhere`
-/// do not count: nothing is written where their links lead.
-pub(super) fn refuse(dir: BorrowedFd<'_>, path: &Path, sent_elsewhere: &[u32]) -> Result<()> {
+/// Fails if a link's target is also used by a running server, or by the directory from which this one was copied. The
+/// tablespaces in `relocated` are skipped, because nothing is written through their links.
+pub(super) fn refuse(dir: BorrowedFd<'_>, path: &Path, relocated: &[u32]) -> Result<()> {
     let listed = files::open_dir(dir, b"pg_tblspc").and_then(|links| files::list(links.as_fd()));
     let tablespaces = listed
         .unwrap_or_default()
         .into_iter()
         .filter_map(|(name, _)| String::from_utf8(name).ok()?.parse::<u32>().ok())
-        .filter(|oid| !sent_elsewhere.contains(oid))
+        .filter(|oid| !relocated.contains(oid))
         .map(|oid| format!("pg_tblspc/{oid}"));
     let options = files::read(dir, b"postmaster.opts", OPTIONS_MAX)?.unwrap_or_default();
     let options = String::from_utf8_lossy(&options);
     let origin = started_in(&options)
         .filter(|origin| !is_same(dir, origin) && origin.join("global/pg_control").exists());
     for name in tablespaces.chain([directory::NAME.to_owned()]) {
-        let Ok(place) = directory::follow(dir, &name) else {
+        let Ok(target) = directory::follow(dir, &name) else {
             continue;
         };
-        let user = if let Some(origin) = origin.filter(|origin| is_same(place.as_fd(), &origin.join(&name))) {
+        let user = if let Some(origin) = origin.filter(|origin| is_same(target.as_fd(), &origin.join(&name)))
+        {
             format!("the cluster in {origin:?}, of which this directory is a copy")
-        } else if let Some(pid) = server_using(place.as_fd(), &name, None) {
+        } else if let Some(pid) = server_using(target.as_fd(), &name, None) {
             format!("a server running in another directory (process {pid})")
         } else {
             continue;
@@ -52,7 +56,7 @@ fn started_in(options: &str) -> Option<&Path> {
 }
 
 fn is_same(dir: BorrowedFd<'_>, path: &Path) -> bool {
-    let identity = |about: Stat| (about.st_dev, about.st_ino);
+    let identity = |stat: Stat| (stat.st_dev, stat.st_ino);
     matches!((fs::fstat(dir), fs::stat(path)), (Ok(one), Ok(other)) if identity(one) == identity(other))
 }
 
@@ -64,27 +68,27 @@ mod tests {
 
     #[test]
     fn a_copy_is_refused_while_its_stopped_origin_has_the_same_link() {
-        for (link, can_be_sent) in [("pg_wal", false), ("pg_tblspc/7", true)] {
+        for (link, can_be_relocated) in [("pg_wal", false), ("pg_tblspc/7", true)] {
             let temporary = tempfile::tempdir().unwrap();
             let [origin, copy, disk] = ["the origin", "copy", "disk"].map(|name| temporary.path().join(name));
             std::fs::create_dir(&disk).unwrap();
             let options = format!("/bin/postgres \"-D\" \"{}\" \"-F\"\n", origin.display());
             for data in [&origin, &copy] {
-                for below in ["global", "pg_tblspc"] {
-                    std::fs::create_dir_all(data.join(below)).unwrap();
+                for subdir in ["global", "pg_tblspc"] {
+                    std::fs::create_dir_all(data.join(subdir)).unwrap();
                 }
                 std::fs::write(data.join("global/pg_control"), "").unwrap();
                 std::fs::write(data.join("postmaster.opts"), &options).unwrap();
                 symlink(&disk, data.join(link)).unwrap();
             }
-            let is_free = |path: &Path, sent: &[u32]| {
+            let is_accepted = |path: &Path, relocated: &[u32]| {
                 let dir = target_dir::look(path, None).unwrap().unwrap();
-                refuse(dir.as_fd(), path, sent).is_ok()
+                refuse(dir.as_fd(), path, relocated).is_ok()
             };
-            assert!(is_free(&origin, &[]) && !is_free(&copy, &[]), "{link}");
-            assert_eq!(is_free(&copy, &[7]), can_be_sent, "{link}");
+            assert!(is_accepted(&origin, &[]) && !is_accepted(&copy, &[]), "{link}");
+            assert_eq!(is_accepted(&copy, &[7]), can_be_relocated, "{link}");
             std::fs::remove_dir_all(&origin).unwrap();
-            assert!(is_free(&copy, &[]), "{link}");
+            assert!(is_accepted(&copy, &[]), "{link}");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Whether there is room for a cluster, found out before anything is touched.
+//! Checks that there is enough free space for a cluster, before anything is modified.
 //!
-//! In place only what differs is written, and what that is nobody knows without reading everything. So what lies there already
-//! counts as room for what comes in its place; the old WAL does not, since it is kept aside. What an interrupted restore has placed
-//! of WAL does: the next one begins that anew.
+//! An in-place restore writes only the differences, which are unknown without reading everything. So the existing files
+//! count as available space for their replacements. The old WAL does not count, because it is kept. WAL from an
+//! interrupted restore does count, because the next restore writes it again.
 
 use crate::{
     Result,
@@ -21,85 +21,85 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Segments that a server makes for itself, beside those that are restored.
+/// The number of segments that a server creates in addition to the restored ones.
 pub(crate) const SEGMENTS_SPARE: u64 = 3;
-/// Deepest directory that is looked into: clusters have four levels.
+/// Maximum directory depth that is scanned. A cluster has four levels.
 const DEPTH_MAX: usize = 8;
 
-/// What lies in the targets that makes room for what comes.
+/// Which existing files in the targets are replaced, and so count as available space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Replaced {
-    /// Nothing.
+    /// No files.
     Nothing,
-    /// All but WAL.
+    /// All files except WAL.
     Files,
-    /// Also `pg_wal`, but not what was put aside.
+    /// All files including `pg_wal`, but not the WAL that was moved aside.
     FilesAndWal,
 }
 
-/// What comes to a directory.
+/// The space that the restore needs in one directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Share {
     /// The directory.
     pub(super) dir: PathBuf,
-    /// Its file system.
+    /// The device ID of its file system.
     pub(super) device: u64,
-    /// Bytes that come.
+    /// The number of bytes that are restored.
     pub(super) comes: u64,
-    /// Bytes there that they take the place of.
+    /// The size of the existing files that they replace.
     pub(super) replaces: u64,
 }
 
-/// Where there is not enough; shares of one file system add up.
-pub(super) fn lacks(shares: &[Share], free: impl Fn(u64) -> u64) -> Vec<Lack> {
-    let mut lacks: Vec<(u64, Lack)> = Vec::new();
-    for share in shares {
-        let needs = share.comes.saturating_sub(share.replaces);
-        match lacks.iter_mut().find(|(device, _)| *device == share.device) {
-            Some((_, lack)) => {
-                lack.needs = lack.needs.saturating_add(needs);
-                lack.dirs.push(share.dir.clone());
+/// The file systems that lack space. The demands on one file system are added up.
+pub(super) fn lacks(demands: &[Share], free: impl Fn(u64) -> u64) -> Vec<Lack> {
+    let mut by_device: Vec<(u64, Lack)> = Vec::new();
+    for entry in demands {
+        let needs = entry.comes.saturating_sub(entry.replaces);
+        match by_device.iter_mut().find(|(device, _)| *device == entry.device) {
+            Some((_, shortfall)) => {
+                shortfall.needs = shortfall.needs.saturating_add(needs);
+                shortfall.dirs.push(entry.dir.clone());
             }
             None => {
-                let lack = Lack {
-                    dirs: vec![share.dir.clone()],
+                let shortfall = Lack {
+                    dirs: vec![entry.dir.clone()],
                     needs,
-                    free: free(share.device),
+                    free: free(entry.device),
                 };
-                lacks.push((share.device, lack));
+                by_device.push((entry.device, shortfall));
             }
         }
     }
-    let all = lacks.into_iter().map(|(_, lack)| lack);
-    all.filter(|lack| lack.needs > lack.free).collect()
+    let all = by_device.into_iter().map(|(_, shortfall)| shortfall);
+    all.filter(|shortfall| shortfall.needs > shortfall.free).collect()
 }
 
-/// Refuses what would not fit. `coming` has bytes for each directory.
+/// Fails if the restore would not fit. `sizes` gives the number of bytes for each directory.
 ///
 /// # Errors
-/// `NoSpace` with what is needed and what is free; those of the file system.
-pub(crate) fn check(coming: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<()> {
-    let (mut shares, mut free) = (Vec::new(), Vec::new());
-    for (dir, comes) in coming {
+/// `NoSpace` with the needed and free space; file system errors.
+pub(crate) fn check(sizes: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<()> {
+    let (mut demands, mut free) = (Vec::new(), Vec::new());
+    for (dir, restored_bytes) in sizes {
         let existing = existing(&dir);
-        let what = existing.as_os_str().as_bytes();
+        let path = existing.as_os_str().as_bytes();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let handle = fs::open(existing, flags, Mode::empty()).map_err(failed("open", what))?;
-        let device = fs::fstat(&handle).map_err(failed("inspect", what))?.st_dev;
-        let about = fs::fstatvfs(&handle).map_err(failed("inspect", what))?;
-        // What a file system keeps for root is not there for a database.
-        free.push((device, about.f_bavail.saturating_mul(about.f_frsize)));
+        let handle = fs::open(existing, flags, Mode::empty()).map_err(failed("open", path))?;
+        let device = fs::fstat(&handle).map_err(failed("inspect", path))?.st_dev;
+        let stats = fs::fstatvfs(&handle).map_err(failed("inspect", path))?;
+        // A database cannot use the blocks that are reserved for root.
+        free.push((device, stats.f_bavail.saturating_mul(stats.f_frsize)));
         let is_kept = replaced == Replaced::Files && dir.ends_with("pg_wal");
-        let there = if replaced != Replaced::Nothing && existing == dir && !is_kept {
-            taken(&handle, device, DEPTH_MAX, replaced).map_err(failed("scan", what))?
+        let replaced_bytes = if replaced != Replaced::Nothing && existing == dir && !is_kept {
+            taken(&handle, device, DEPTH_MAX, replaced).map_err(failed("scan", path))?
         } else {
             0
         };
-        shares.push(Share {
+        demands.push(Share {
             dir,
             device,
-            comes,
-            replaces: there,
+            comes: restored_bytes,
+            replaces: replaced_bytes,
         });
     }
     let free_of = |device| {
@@ -107,20 +107,20 @@ pub(crate) fn check(coming: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<(
             .find(|(of, _)| *of == device)
             .map_or(0, |(_, free)| *free)
     };
-    let lacks = lacks(&shares, free_of);
-    if lacks.is_empty() {
+    let shortfalls = lacks(&demands, free_of);
+    if shortfalls.is_empty() {
         return Ok(());
     }
-    Err(PostgresError::NoRoom { lacks }.into())
+    Err(PostgresError::NoRoom { lacks: shortfalls }.into())
 }
 
-/// The directory, or the nearest one above it that exists.
+/// The directory, or its nearest existing ancestor.
 fn existing(dir: &Path) -> &Path {
-    let mut above = dir.ancestors();
-    above.find(|path| path.is_dir()).unwrap_or(Path::new("/"))
+    let mut ancestors = dir.ancestors();
+    ancestors.find(|path| path.is_dir()).unwrap_or(Path::new("/"))
 }
 
-/// Bytes that files below a directory take, without what is kept of its WAL and what lies on other file systems.
+/// The disk usage of the files below a directory, excluding WAL that is kept and other file systems.
 fn taken(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> rustix::io::Result<u64> {
     let mut sum = 0_u64;
     for entry in fs::Dir::read_from(dir)? {
@@ -140,12 +140,12 @@ fn taken(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> rustix
         };
         let kind = FileType::from_raw_mode(stat.st_mode);
         if kind == FileType::RegularFile {
-            // By blocks, which st_blocks counts in 512 bytes wherever it is.
+            // `st_blocks` is in units of 512 bytes on every file system.
             sum = sum.saturating_add(u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512));
         } else if kind == FileType::Directory && stat.st_dev == device && depth > 0 {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let below = fs::openat(dir.as_fd(), name, flags, Mode::empty())?;
-            sum = sum.saturating_add(taken(&below, device, depth - 1, replaced)?);
+            let subdir = fs::openat(dir.as_fd(), name, flags, Mode::empty())?;
+            sum = sum.saturating_add(taken(&subdir, device, depth - 1, replaced)?);
         }
     }
     Ok(sum)
@@ -156,40 +156,40 @@ mod tests {
     use super::*;
     use crate::error::postgres::space_shortfall::told;
 
-    fn share(dir: &str, device: u64, comes: u64, replaces: u64) -> Share {
+    fn share(dir: &str, device: u64, restored_bytes: u64, replaced_bytes: u64) -> Share {
         Share {
             dir: dir.into(),
             device,
-            comes,
-            replaces,
+            comes: restored_bytes,
+            replaces: replaced_bytes,
         }
     }
 
     #[test]
     fn shares_of_one_file_system_add_up() {
-        let shares = [
+        let demands = [
             share("/a", 1, 60, 0),
             share("/b", 2, 60, 0),
             share("/c", 1, 41, 0),
         ];
-        assert!(lacks(&shares, |_| 101).is_empty());
-        let lack = Lack {
+        assert!(lacks(&demands, |_| 101).is_empty());
+        let shortfall = Lack {
             dirs: vec!["/a".into(), "/c".into()],
             needs: 101,
             free: 100,
         };
-        assert_eq!(lacks(&shares, |_| 100), [lack]);
-        assert_eq!(lacks(&shares, |_| 0).len(), 2);
-        assert!(told(&lacks(&shares, |_| 0)).contains("/a and /c"));
+        assert_eq!(lacks(&demands, |_| 100), [shortfall]);
+        assert_eq!(lacks(&demands, |_| 0).len(), 2);
+        assert!(told(&lacks(&demands, |_| 0)).contains("/a and /c"));
     }
 
     #[test]
     fn what_is_replaced_makes_room_where_it_is() {
         assert!(lacks(&[share("/a", 1, 100, 95)], |_| 5).is_empty());
         assert_eq!(lacks(&[share("/a", 1, 101, 95)], |_| 5)[0].needs, 6);
-        // What shrinks in one place may be needed in the other before it is free.
-        let shares = [share("/a", 1, 0, 50), share("/b", 1, 10, 0)];
-        assert_eq!(lacks(&shares, |_| 5)[0].needs, 10);
+        // Space that one directory releases may be needed by another before it is free.
+        let demands = [share("/a", 1, 0, 50), share("/b", 1, 10, 0)];
+        assert_eq!(lacks(&demands, |_| 5)[0].needs, 10);
     }
 
     #[test]
@@ -208,7 +208,7 @@ mod tests {
         let device = fs::fstat(&handle).unwrap().st_dev;
         let without = taken(&handle, device, DEPTH_MAX, Replaced::Files).unwrap();
         assert!((100_000..1 << 20).contains(&without), "{without}");
-        // What an interrupted restore has placed is replaced, what it put aside is kept.
+        // WAL that an interrupted restore wrote is replaced; WAL that it moved aside is kept.
         let with = taken(&handle, device, DEPTH_MAX, Replaced::FilesAndWal).unwrap();
         assert!((1 << 20..2 << 20).contains(&with), "{with}");
         assert_eq!(existing(&dir.path().join("no/such")), dir.path());

@@ -1,14 +1,15 @@
-//! `tablespace_map` with other places: a server that starts from a backup makes its links by this file.
+//! Rewrites `tablespace_map` for relocated tablespaces. A server that starts from a backup creates its tablespace links
+//! from this file.
 
 use crate::{error::postgres::PostgresError, kinds::postgres::TablespaceTarget};
 use holdfast_postgres::{MappedTablespace, TablespaceMap};
 use std::os::unix::ffi::OsStrExt as _;
 
-/// The map with the places of tablespaces that were moved. Without any it stays byte for byte.
+/// Returns the map with the new locations of moved tablespaces. If none was moved, the map is returned byte for byte.
 ///
 /// # Errors
-/// `Invalid` when a moved tablespace is not in it: replay would make it at its own place after all. `Corrupt` for what
-/// no server writes.
+/// `Invalid` if a moved tablespace is not in the map, because replay would still create it at its original location.
+/// `Corrupt` for a malformed map.
 pub(crate) fn moved(
     map: Option<&[u8]>,
     tablespaces: &[TablespaceTarget],
@@ -21,25 +22,25 @@ pub(crate) fn moved(
     if moved.is_empty() {
         return Ok(map.map(<[u8]>::to_vec));
     }
-    let known = TablespaceMap::parse(map.unwrap_or_default()).map_err(bad)?;
-    if let Some(target) = moved.iter().find(|target| known.path(target.oid).is_none()) {
+    let original = TablespaceMap::parse(map.unwrap_or_default()).map_err(bad)?;
+    if let Some(target) = moved.iter().find(|target| original.path(target.oid).is_none()) {
         return Err(PostgresError::Mapping(format!(
             "tablespace {} cannot be moved: it was created during the backup, so WAL replay creates it at its \
              original location; restore it there, or use a later backup",
             target.name
         )));
     }
-    let place = |known: &MappedTablespace| {
-        let target = moved.iter().find(|target| target.oid == known.oid);
+    let relocated = |original: &MappedTablespace| {
+        let target = moved.iter().find(|target| target.oid == original.oid);
         target.map_or_else(
-            || known.clone(),
+            || original.clone(),
             |target| MappedTablespace {
-                oid: known.oid,
+                oid: original.oid,
                 path: target.dir.as_os_str().as_bytes().to_vec(),
             },
         )
     };
-    let map = TablespaceMap::new(known.tablespaces().iter().map(place).collect()).map_err(bad)?;
+    let map = TablespaceMap::new(original.tablespaces().iter().map(relocated).collect()).map_err(bad)?;
     Ok(Some(map.render()))
 }
 

@@ -1,5 +1,6 @@
-//! Logs, settings, keys and whatever else people keep in a data directory: WAL does not bring these back, so a restore in place
-//! moves them aside where they differ from the snapshot's.
+//! Preserves logs, settings, keys and other user files in a data directory during an in-place restore.
+//!
+//! WAL replay does not recreate these files, so those that differ from the snapshot are moved aside.
 
 use crate::{
     BlobOpener, Result, Snapshot,
@@ -22,13 +23,13 @@ use std::{
     path::Path,
 };
 
-/// How names of the directories begin in which they are kept.
+/// Name prefix of the directories that receive the moved files.
 const ASIDE: &str = "files.before-restore-";
-/// Below this depth directories are moved whole.
+/// Directories below this depth are moved as a whole.
 const DEPTH_MAX: usize = 8;
-/// Most files that the note names.
+/// Maximum number of files that the note for the operator lists.
 const NAMED_MAX: usize = 10;
-/// What the server itself keeps at the top; see the documentation, "Database File Layout".
+/// The top-level entries that PostgreSQL itself manages; see "Database File Layout" in its documentation.
 const SERVERS: &str = "PG_VERSION backup_label backup_label.old backup_manifest base current_logfiles global pg_commit_ts \
     pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc \
     pg_twophase pg_wal pg_xact postmaster.opts postmaster.pid recovery.signal standby.signal tablespace_map tablespace_map.old";
@@ -37,7 +38,8 @@ fn is_servers(name: &[u8]) -> bool {
     name.starts_with(b".holdfast-") || SERVERS.split(' ').any(|known| known.as_bytes() == name)
 }
 
-/// Names at the top of a data directory that a restore leaves alone: what restores put aside, and people's files that are mounted.
+/// The top-level names that a restore leaves untouched: directories that restores moved aside, `lost+found`, and user
+/// files that are mount points.
 pub(crate) fn kept_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
     let all = files::list(dir).map_err(failed("list", b"the data directory"))?;
     let is_kept = |name: &Vec<u8>| {
@@ -50,7 +52,7 @@ pub(crate) fn kept_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
     Ok(all.into_iter().map(|(name, _)| name).filter(is_kept).collect())
 }
 
-/// Moves them aside, and says where.
+/// Moves the user files that differ from the snapshot aside, and returns a note that gives their location.
 pub(crate) fn set_aside(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
@@ -95,12 +97,13 @@ struct Mover<'m> {
 }
 
 impl Mover<'_> {
-    /// Moves what differs from the snapshot's `tree` into a new directory. Gives the names of which something was moved.
+    /// Moves the entries that differ from the snapshot's `tree` into a new directory. Returns the names of the entries
+    /// that were moved, completely or in part.
     fn dir(
         &mut self,
         from: BorrowedFd<'_>,
         tree: &[u8],
-        (above, aside): (BorrowedFd<'_>, &[u8]),
+        (parent, aside): (BorrowedFd<'_>, &[u8]),
         depth: usize,
     ) -> Result<Vec<String>> {
         let saved = self.snapshot.list_blocking(self.opener, tree)?;
@@ -109,17 +112,17 @@ impl Mover<'_> {
             !is_mount(from, name) && (depth > 0 || !(is_servers(name) || self.kept.contains(name)))
         });
         names.sort();
-        let to = make_dir(above, aside)?;
+        let to = make_dir(parent, aside)?;
         let mut moved = Vec::new();
         for (name, _) in names {
-            let at = saved.binary_search_by(|found| found.entry.name.cmp(&name));
-            let entry = at.ok().map(|at| &saved[at].entry);
+            let index = saved.binary_search_by(|found| found.entry.name.cmp(&name));
+            let entry = index.ok().map(|index| &saved[index].entry);
             let is_dir =
                 depth < DEPTH_MAX && entry.is_some_and(|entry| matches!(entry.kind, EntryKind::Dir { .. }));
-            if is_dir && let Ok(below) = open_dir(from, &name) {
+            if is_dir && let Ok(subdir) = open_dir(from, &name) {
                 if self
                     .dir(
-                        below.as_fd(),
+                        subdir.as_fd(),
                         &join_path(tree, &name),
                         (to.as_fd(), &name),
                         depth + 1,
@@ -136,13 +139,13 @@ impl Mover<'_> {
             }
             moved.push(shown(&name));
         }
-        let done = if moved.is_empty() {
-            fs::unlinkat(above, aside, AtFlags::REMOVEDIR)
+        let finished = if moved.is_empty() {
+            fs::unlinkat(parent, aside, AtFlags::REMOVEDIR)
         } else {
-            let given = self.owner.give(to.as_fd(), self.owner.dir_mode());
-            given.and_then(|()| [to.as_fd(), above, from].into_iter().try_for_each(fs::fsync))
+            let result = self.owner.give(to.as_fd(), self.owner.dir_mode());
+            result.and_then(|()| [to.as_fd(), parent, from].into_iter().try_for_each(fs::fsync))
         };
-        done.map_err(failed("finish", aside))?;
+        finished.map_err(failed("finish", aside))?;
         Ok(moved)
     }
 }
@@ -150,9 +153,9 @@ impl Mover<'_> {
 fn is_unchanged(dir: BorrowedFd<'_>, entry: &Entry) -> bool {
     match &entry.kind {
         EntryKind::File { size, .. } => {
-            let about = holdfast_fs::open_file(dir, &entry.name).and_then(|file| file.metadata());
+            let metadata = holdfast_fs::open_file(dir, &entry.name).and_then(|file| file.metadata());
             let saved = (*size, entry.mtime.secs, i64::from(entry.mtime.nanos));
-            about.is_ok_and(|about| (about.len(), about.mtime(), about.mtime_nsec()) == saved)
+            metadata.is_ok_and(|metadata| (metadata.len(), metadata.mtime(), metadata.mtime_nsec()) == saved)
         }
         EntryKind::Symlink { target } => {
             fs::readlinkat(dir, &entry.name[..], Vec::new()).is_ok_and(|link| link.to_bytes() == &target[..])

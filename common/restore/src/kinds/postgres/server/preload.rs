@@ -38,20 +38,21 @@ const PRELOADED: [&str; 16] = [
     "vchord",
 ];
 
-/// The settings for an empty server that loads these databases under these names.
+/// The preload settings for an empty server into which these databases will be loaded under these names.
 pub(super) fn for_dump(bin: &Path, databases: &[(&Database, &str)]) -> Result<String, PgError> {
-    let user = |extension: &str| {
-        let mut users = databases.iter();
-        users.find(|(database, _)| database.extensions.iter().any(|name| name == extension))
+    let database_using = |extension: &str| {
+        let mut candidates = databases.iter();
+        candidates.find(|(database, _)| database.extensions.iter().any(|name| name == extension))
     };
-    let mut text = settings(bin, |name| user(name).is_some());
-    if let Some((_, name)) = user("pg_cron").filter(|_| !text.is_empty()) {
+    let mut text = settings(bin, |name| database_using(name).is_some());
+    if let Some((_, name)) = database_using("pg_cron").filter(|_| !text.is_empty()) {
         text.push_str(&format!("cron.database_name = {}\n", quote_setting(name)?));
     }
     Ok(text)
 }
 
-/// The settings for a server that starts from a physical backup. They follow those that the source preloaded.
+/// The preload settings for a server that starts from a physical backup, based on the libraries that the source
+/// preloaded.
 ///
 /// # Errors
 /// If the snapshot cannot be read.

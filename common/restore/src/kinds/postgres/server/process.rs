@@ -1,4 +1,4 @@
-//! Whether the server still runs that a `postmaster.pid` is of, or sessions that it left behind.
+//! Detects whether the server named in a `postmaster.pid`, or any of its orphaned sessions, is still running.
 
 use rustix::{
     io::Errno,
@@ -11,98 +11,102 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long sessions are waited for whose server was killed: most notice at once, those that compute do not.
+/// How long to wait for a stopped server's processes to exit. Most sessions notice at once; busy ones do not.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Whether it runs. One that has ended and that its parent never asked about does not, though it still has its number.
+/// Whether the process is running. A zombie still has its PID, but does not count.
 pub(crate) fn is_running(pid: Pid) -> bool {
     test_kill_process(pid) != Err(Errno::SRCH) && !has_ended(pid)
 }
 
-/// Whether sessions go on whose server has ended, by the shared memory that its file names: they may still write. Servers do not start
-/// beside them either.
+/// Whether sessions of a dead server are still attached to the shared memory named in `pid_file`. They may still write,
+/// and PostgreSQL also refuses to start while they exist.
 pub(crate) fn has_sessions(pid_file: &str) -> bool {
     let Some(memory) = memory_in(pid_file) else {
         return false;
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        // Memory of another container is not seen, and its processes are not either.
-        let all = fs::read_to_string("/proc/sysvipc/shm").unwrap_or_default();
-        if !is_attached(&all, memory) {
+        // Another container's shared memory is not visible here, and neither are its processes.
+        let table = fs::read_to_string("/proc/sysvipc/shm").unwrap_or_default();
+        if !is_attached(&table, memory) {
             return false;
         }
-        if begun.elapsed() >= PATIENCE {
+        if started.elapsed() >= PATIENCE {
             return true;
         }
         thread::park_timeout(PAUSE);
     }
 }
 
-/// A server process for which `path`, from its working directory, is `dir`. Device and inode are the same in every container;
-/// process numbers and paths are not. A process whose directory is hidden counts if its number in its own container is `inner`.
-pub(crate) fn server_using(dir: BorrowedFd<'_>, path: &str, inner: Option<i32>) -> Option<i32> {
+/// Finds a server process for which `path`, relative to its working directory, is `dir`.
+///
+/// Device and inode numbers are compared because, unlike PIDs and paths, they are the same in every container. A
+/// process whose working directory is inaccessible matches if its PID inside its own container is `container_pid`.
+pub(crate) fn server_using(dir: BorrowedFd<'_>, path: &str, container_pid: Option<i32>) -> Option<i32> {
     let wanted = rustix::fs::fstat(dir).ok()?;
-    let is_it = |pid: &i32| {
+    let is_match = |pid: &i32| {
         let read = |name| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
         matches!(read("comm").trim(), "postgres" | "postmaster")
             && match rustix::fs::stat(format!("/proc/{pid}/cwd/{path}")) {
                 Ok(found) => (found.st_dev, found.st_ino) == (wanted.st_dev, wanted.st_ino),
-                Err(Errno::ACCESS) => inner.is_some() && inner_pid(&read("status")) == inner,
+                Err(Errno::ACCESS) => container_pid.is_some() && inner_pid(&read("status")) == container_pid,
                 Err(_) => false,
             }
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        let all = fs::read_dir("/proc").ok()?.flatten();
-        let pid = all
+        let entries = fs::read_dir("/proc").ok()?.flatten();
+        let pid = entries
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-            .find(is_it)?;
-        // The last processes of a server that was just stopped take a moment.
-        if begun.elapsed() >= PATIENCE {
+            .find(is_match)?;
+        // The last processes of a server that was just stopped need a moment to exit.
+        if started.elapsed() >= PATIENCE {
             return Some(pid);
         }
         thread::park_timeout(PAUSE);
     }
 }
 
-/// The number that a process has in its container; none if it is in ours.
+/// A process's PID inside its container, from its `status` file. `None` if it is in this process's PID namespace.
 fn inner_pid(status: &str) -> Option<i32> {
-    let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
-    numbers.split_whitespace().skip(1).last()?.parse().ok()
+    let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
+    pids.split_whitespace().skip(1).last()?.parse().ok()
 }
 
-/// Key and number of the shared memory, in the seventh line.
+/// The key and ID of the shared memory segment, from the seventh line of `postmaster.pid`.
 fn memory_in(pid_file: &str) -> Option<(i32, i32)> {
     let mut numbers = pid_file.lines().nth(6)?.split_whitespace();
-    // Written without a sign, and too long for it.
+    // The key is written as an unsigned number, and may not fit an `i32`.
     let mut next = || Some(numbers.next()?.parse::<u64>().ok()? as i32);
     Some((next()?, next()?))
 }
 
-/// Whether a process uses that memory: of each line the columns are key, number, rights, size, two processes, and how many use it.
-fn is_attached(all: &str, (key, number): (i32, i32)) -> bool {
-    all.lines().any(|line| {
+/// Whether any process is attached to the segment. The columns of `/proc/sysvipc/shm` are key, ID, permissions, size,
+/// two PIDs and the number of attachments.
+fn is_attached(table: &str, (key, id): (i32, i32)) -> bool {
+    table.lines().any(|line| {
         let columns: Vec<i64> = line
             .split_whitespace()
             .map_while(|text| text.parse().ok())
             .collect();
-        matches!(columns[..], [this_key, this, _, _, _, _, users, ..]
-            if (this_key, this) == (i64::from(key), i64::from(number)) && users > 0)
+        matches!(columns[..], [this_key, this_id, _, _, _, _, attachments, ..]
+            if (this_key, this_id) == (i64::from(key), i64::from(id)) && attachments > 0)
     })
 }
 
 fn has_ended(pid: Pid) -> bool {
-    // Where others' processes are hidden, none is known to have ended.
-    let about = fs::read(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
-    matches!(state_in(&about), Some(b'Z' | b'X'))
+    // If other users' processes are hidden, the process is assumed to be alive.
+    let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
+    matches!(state_in(&stat), Some(b'Z' | b'X'))
 }
 
-/// The state in such a file: behind the program's name, which is in brackets and may hold some itself.
-fn state_in(about: &[u8]) -> Option<u8> {
-    let name_end = about.iter().rposition(|byte| *byte == b')')?;
-    about.get(name_end + 2).copied()
+/// The state field of a `/proc/PID/stat` file. It follows the program name, which is in parentheses and may itself
+/// contain them.
+fn state_in(stat: &[u8]) -> Option<u8> {
+    let name_end = stat.iter().rposition(|byte| *byte == b')')?;
+    stat.get(name_end + 2).copied()
 }
 
 #[cfg(test)]
@@ -147,7 +151,7 @@ mod tests {
         while is_running(pid) {
             std::thread::yield_now();
         }
-        // Still there, as a number.
+        // The zombie still has its PID.
         assert_eq!(test_kill_process(pid), Ok(()));
         child.wait().unwrap();
         assert!(!is_running(pid));

@@ -1,4 +1,4 @@
-//! Programs of PostgreSQL, run as whom a cluster belongs to, and where asked without any network.
+//! Runs PostgreSQL programs as the cluster's owner, optionally without network access.
 
 use holdfast_core::Accounts;
 use std::{
@@ -7,33 +7,34 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Of util-linux: sets supplementary groups, which the standard library cannot.
+/// A util-linux program that sets supplementary groups, which the standard library cannot do.
 const SETPRIV: &str = "/usr/bin/setpriv";
-/// libpq uses a Unix socket only if the server runs as this user. No user name contains a colon.
+/// The value for `PGREQUIREPEER`: libpq then uses a Unix socket only if the server runs as this user. No user name
+/// contains a colon, so none matches.
 const NO_PEER: &str = "nobody: this is a Holdfast drill";
 
-/// Whom a directory belongs to: servers run as nobody else.
+/// The owner of a data directory. PostgreSQL refuses to run as any other user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunAs {
-    /// The user.
+    /// The user ID.
     pub uid: u32,
-    /// Its group.
+    /// The group ID.
     pub gid: u32,
 }
 
-/// What a program reaches.
+/// The network access of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Network {
-    /// What every process on this machine does.
+    /// The same access as every other process on this host.
     Shared,
-    /// Nothing: it runs in a network namespace of its own. Sockets in the file system work.
+    /// No network: the program runs in its own network namespace. Unix sockets in the file system still work.
     None,
     /// As `None`, and libpq also refuses Unix sockets, so `postgres_fdw` and `dblink` cannot reach a server on this host.
     Isolated,
 }
 
 impl RunAs {
-    /// A program, run as the owner where this process may.
+    /// Builds a command that runs `program` as this user, if this process is permitted to switch users.
     #[must_use]
     pub fn command(self, program: &Path, network: Network) -> Command {
         let is_root = rustix::process::geteuid().is_root();
@@ -73,7 +74,7 @@ impl RunAs {
         command
     }
 
-    /// The user's group in `/etc/passwd`.
+    /// The user's primary group in `/etc/passwd`.
     pub(crate) fn login_group(self) -> Option<u32> {
         let users = std::fs::read(Accounts::USERS).ok()?;
         String::from_utf8_lossy(&users).lines().find_map(|line| {
@@ -116,7 +117,8 @@ impl RunAs {
             .collect()
     }
 
-    /// A namespace needs a privilege: root has it, and gives itself up only then; others have it in a namespace of users.
+    /// The arguments for `unshare`. Creating a network namespace needs privileges, so root drops its own only
+    /// afterwards. Other users gain them in a user namespace.
     fn unshare_arguments(self, is_root: bool) -> Vec<String> {
         let texts: &[&str] = if is_root {
             &["--net", "--", "setpriv", "--clear-groups", "--no-new-privs"]
@@ -132,15 +134,15 @@ impl RunAs {
         arguments
     }
 
-    /// Whether programs can be run without a network here.
+    /// Checks that programs can run without a network on this host.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// A human-readable reason if they cannot.
     pub fn try_without_network(self) -> Result<(), String> {
-        let tried = self.command(Path::new("true"), Network::None).output();
-        match tried {
-            Ok(ended) if ended.status.success() => Ok(()),
-            Ok(ended) => Err(String::from_utf8_lossy(&ended.stderr).trim().to_owned()),
+        let result = self.command(Path::new("true"), Network::None).output();
+        match result {
+            Ok(output) if output.status.success() => Ok(()),
+            Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
             Err(error) => Err(format!("cannot run unshare from util-linux: {error}")),
         }
     }
@@ -153,8 +155,13 @@ mod tests {
     #[test]
     fn root_gives_itself_up_after_it_made_the_namespace() {
         let arguments = RunAs { uid: 7, gid: 8 }.unshare_arguments(true);
-        let place = |what: &str| arguments.iter().position(|text| text.starts_with(what)).unwrap();
-        assert!(place("--net") < place("setpriv") && place("setpriv") < place("--reuid=7"));
+        let index_of = |prefix: &str| {
+            arguments
+                .iter()
+                .position(|text| text.starts_with(prefix))
+                .unwrap()
+        };
+        assert!(index_of("--net") < index_of("setpriv") && index_of("setpriv") < index_of("--reuid=7"));
         assert!(arguments.contains(&"--regid=8".to_owned()));
         assert_eq!(arguments.last().map(String::as_str), Some("--"));
     }

@@ -27,7 +27,8 @@ use std::{
 
 /// The superuser of an empty server. Its name must differ from the roles of a dump.
 pub(crate) const SUPERUSER: &str = "holdfast-scratch";
-/// Runs an empty server for root. A dump can execute code, so `postgres`, which owns real clusters, is avoided.
+/// The user that runs an empty server when this process is root. A dump can execute code, so `postgres`, which owns
+/// real clusters, is avoided.
 const NOBODY: RunAs = RunAs {
     uid: 65534,
     gid: 65534,
@@ -37,7 +38,7 @@ const DATA_DIR: &str = "data";
 const SOCKET_DIR: &str = "s";
 const AUTO_SETTINGS: &str = "postgresql.auto.conf";
 
-/// The server is stopped when this is dropped. The caller removes the directory.
+/// A running temporary server, which is stopped on drop. The caller removes the directory.
 pub(crate) struct ScratchServer {
     dir: PathBuf,
     is_detached: bool,
@@ -154,13 +155,13 @@ impl ScratchServer {
             Network::None,
         )?;
         let mut notes = Vec::new();
-        if let Some(way) = restored.way {
+        if let Some(path) = restored.way {
             notes.extend(
-                way.missing
+                path.missing
                     .map(|missing| format!("the archive lacks WAL: {missing}")),
             );
             notes.extend(
-                way.notes
+                path.notes
                     .into_iter()
                     .map(|note| format!("{}; {}", note.text, note.next)),
             );
@@ -254,14 +255,14 @@ impl ScratchServer {
         };
         match start(&request, |_| !job.options.cancel.load(Ordering::Relaxed)) {
             Ok(_) => Ok(()),
-            // The log is about to be removed.
-            Err(RestoreError::Postgres(PostgresError::NotRecovered { said, .. })) => {
-                let reason = said
+            // Quote the log in the error, because the log file is about to be removed.
+            Err(RestoreError::Postgres(PostgresError::NotRecovered { said: output, .. })) => {
+                let reason = output
                     .lines()
                     .find(|line| line.contains("FATAL:") || line.contains("PANIC:"));
                 let message = format!(
                     "the scratch server did not start: {}",
-                    reason.or(said.lines().next_back()).unwrap_or_default()
+                    reason.or(output.lines().next_back()).unwrap_or_default()
                 );
                 Err(DumpError::new(ErrorKind::Io, message).into())
             }

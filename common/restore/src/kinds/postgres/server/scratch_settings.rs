@@ -1,48 +1,50 @@
-//! What the server of a test restore is told: it must recover like its origin, reach nobody, and start nothing but itself.
+//! The configuration of a temporary server, such as that of a test restore. The server must recover like the original,
+//! but must not connect to anything or start other programs.
 //!
-//! It gets files of its own for settings and for who may connect, so that nothing that a restored file says counts: what it
-//! includes, commands that it runs, libraries that it loads. Of `postgresql.auto.conf`, which a server reads in any case, only
-//! the recovery is kept.
+//! It gets its own settings and client authentication files, so the includes, commands and libraries in the restored
+//! files have no effect. A server always reads `postgresql.auto.conf`, so only the recovery settings in that file are
+//! kept.
 
 use holdfast_postgres::{
     PgError, SegmentSize, SettingsFile, StandbyLimits, is_recovery_setting, quote_setting,
 };
 use std::path::Path;
 
-/// Names the socket; nothing listens at an address.
+/// The port only determines the socket's name; the server does not listen on TCP.
 pub const PORT: u16 = 5432;
-/// A few connections of ours, and those that the server keeps for superusers.
+/// Enough for Holdfast's few connections and those reserved for superusers.
 const CONNECTIONS_MIN: u32 = 20;
-/// WAL may raise it behind the backup, and with too few a server ends.
+/// Minimum `max_prepared_transactions`. WAL after the backup may raise it, and the server exits if it is too low.
 const PREPARED_MIN: u32 = 64;
-/// WAL between two checkpoints.
+/// The amount of WAL between two checkpoints.
 const WAL_MAX_MB: u32 = 1024;
 
-/// Whoever reaches the socket is let in: its directory lets nobody pass but the server's user and root.
+/// The content of `pg_hba.conf`. Trust is safe, because only the server's user and root can enter the socket's
+/// directory.
 pub const ACCESS: &str = "local all all trust\n";
 
-/// What every session of ours asks for: settings of roles and databases come with the cluster, and count more than those of files.
-/// Only superusers may.
+/// Options for each of Holdfast's sessions. They override the restored settings of roles and databases, which take
+/// precedence over configuration files. Only superusers may set them.
 pub const SESSION: &str = "-c session_preload_libraries= -c local_preload_libraries= -c statement_timeout=0 -c lock_timeout=0 \
     -c default_transaction_read_only=off -c role=none";
 
-/// Beside that, where rows are counted: in the table itself, not in an index of it. (Not for `pg_amcheck`, which looks each relation
-/// up in the catalog.)
+/// Additional options for counting rows, so that the table itself is read rather than an index. Not for `pg_amcheck`,
+/// which looks up each relation in the catalog.
 pub const WHOLE_TABLES: &str = "-c enable_indexscan=off -c enable_indexonlyscan=off -c enable_bitmapscan=off";
 
-/// Bytes of a socket's path that the system takes.
+/// Maximum length of a Unix socket path, in bytes.
 const SOCKET_PATH_MAX: usize = 107;
 
-/// Whether a socket in that directory can be reached.
+/// Whether the path of a socket in this directory is short enough.
 #[must_use]
 pub fn fits_socket(dir: &Path) -> bool {
     dir.join(format!(".s.PGSQL.{PORT}")).as_os_str().len() <= SOCKET_PATH_MAX
 }
 
-/// The settings of the server.
+/// Renders the server's `postgresql.conf`.
 ///
 /// # Errors
-/// For a path that no line of settings can hold.
+/// If a path cannot be written as a setting.
 pub fn settings(
     major: u32,
     segment: SegmentSize,
@@ -58,7 +60,7 @@ pub fn settings(
     set("unix_socket_directories", &socket.display().to_string())?;
     set("hba_file", &access.display().to_string())?;
     set("port", &PORT.to_string())?;
-    // Servers refuse less than two segments.
+    // PostgreSQL requires at least two segments.
     let two_segments = 2 * (segment.bytes() >> 20);
     set("min_wal_size", &format!("{two_segments}MB"))?;
     set("max_wal_size", &format!("{}MB", two_segments.max(WAL_MAX_MB)))?;
@@ -82,51 +84,51 @@ pub fn settings(
 }
 
 const FIXED: &[(&str, &str)] = &[
-    // Reached by nobody, and reaching nobody.
+    // No incoming or outgoing network connections.
     ("listen_addresses", ""),
     ("unix_socket_permissions", "0700"),
     ("ssl", "off"),
     ("archive_mode", "off"),
     ("primary_conninfo", ""),
     ("max_logical_replication_workers", "0"),
-    // No code of extensions but what their objects need.
+    // Load extension code only when a database object needs it.
     ("shared_preload_libraries", ""),
     ("session_preload_libraries", ""),
     ("local_preload_libraries", ""),
     ("jit", "off"),
-    // Connections during recovery are not needed, and a server that allows them waits for ever where its settings are lower than
-    // the WAL says.
+    // Connections during recovery are not needed. A hot standby would also wait forever if its limits were lower than
+    // those in the WAL.
     ("hot_standby", "off"),
-    // It is thrown away: what a power cut would leave of it does not matter, and production beside it does.
+    // The data is disposable, so durability does not matter, but the I/O load on production does.
     ("fsync", "off"),
     ("synchronous_commit", "off"),
     ("full_page_writes", "off"),
-    // Little of the machine.
+    // Use few resources.
     ("shared_buffers", "64MB"),
     ("work_mem", "8MB"),
     ("maintenance_work_mem", "64MB"),
     ("huge_pages", "off"),
     ("max_parallel_workers_per_gather", "0"),
     ("max_parallel_maintenance_workers", "0"),
-    // It is looked at as it is, and nothing in it is changed.
+    // Inspect the data as it is, without changing it.
     ("autovacuum", "off"),
     ("restart_after_crash", "off"),
-    // What it says is read here.
+    // Holdfast parses the log.
     ("logging_collector", "off"),
     ("log_destination", "stderr"),
     ("log_line_prefix", "%m "),
     ("lc_messages", "C"),
 ];
 
-/// Settings of later versions.
+/// Settings that exist only in newer versions, each with the first major version that has it.
 const SINCE: &[(&str, &str, u32)] = &[
-    // Tablespaces within the data directory are no reason to stop.
+    // Do not stop at a tablespace inside the data directory.
     ("allow_in_place_tablespaces", "on", 15),
-    // Triggers of the cluster on logins.
+    // Do not run the cluster's login triggers.
     ("event_triggers", "off", 17),
 ];
 
-/// What is kept of `postgresql.auto.conf`.
+/// Returns `postgresql.auto.conf` with only its recovery settings.
 ///
 /// # Errors
 /// `TooLarge`.
@@ -136,7 +138,7 @@ pub fn recovery_only(auto: &[u8]) -> Result<Vec<u8>, PgError> {
     Ok(file.render().to_vec())
 }
 
-/// A word that `pg_ctl` hands through a shell.
+/// Quotes text as one word for the shell through which `pg_ctl` passes its options.
 #[must_use]
 pub fn shell_word(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))

@@ -1,4 +1,4 @@
-//! What a server said since it was started, wherever it logs.
+//! Reads the log output of a server since its start, from its standard error or from the logging collector.
 
 use crate::{
     Result,
@@ -11,25 +11,25 @@ use std::{
     time::SystemTime,
 };
 
-/// Where the server's output goes, in the data directory.
+/// The file in the data directory that receives the server's output.
 pub(super) const LOG: &str = "holdfast-start.log";
-/// Names the files that the logging collector writes to.
+/// The file that lists the logging collector's current log files.
 const CURRENT: &str = "current_logfiles";
 const CURRENT_MAX: usize = 4096;
-/// Most of a log's end that is quoted.
+/// Maximum number of bytes that are quoted from the end of a log.
 pub(super) const TAIL: u64 = 2000;
-/// In the first line that a server hands to its collector.
+/// Text in the first line that a server sends to its logging collector.
 const FIRST_WORDS: &str = "starting PostgreSQL";
 /// Logged when replay pauses at its target.
 const PAUSED: &str = "pausing at the end of recovery";
-/// Most bytes of the log that one search reads.
+/// Maximum number of bytes that one search reads.
 const SEARCH_MAX: u64 = 1 << 20;
 
-/// The logs before the start: a backup may have brought those of earlier starts.
+/// The state of the logs before the start. It is used to skip the output of earlier starts, which a backup may contain.
 #[derive(Default)]
 pub(super) struct StartLog {
     len: u64,
-    /// Where the search for `PAUSED` resumes.
+    /// The offset at which the search for `PAUSE_MESSAGE` resumes.
     searched: u64,
     collector_began: Option<SystemTime>,
 }
@@ -37,7 +37,7 @@ pub(super) struct StartLog {
 impl StartLog {
     pub(super) fn before_start(dir: &DataDir) -> Self {
         Self {
-            len: about(dir, LOG).map_or(0, |about| about.len()),
+            len: about(dir, LOG).map_or(0, |metadata| metadata.len()),
             searched: 0,
             collector_began: collector_began(dir),
         }
@@ -61,16 +61,17 @@ impl StartLog {
         Ok(has_paused)
     }
 
-    /// The end of what was printed since.
+    /// The end of the output since the start.
     pub(super) fn printed(&self, dir: &DataDir) -> Result<String> {
         let new = about(dir, LOG)
-            .map_or(0, |about| about.len())
+            .map_or(0, |metadata| metadata.len())
             .saturating_sub(self.len);
         let bytes = dir.read_end(LOG, new.min(TAIL))?.unwrap_or_default();
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// The collector's file and the end of it, if one was started since. `path` is that of the data directory.
+    /// The path and the end of the collector's log file, if a collector has started since. `path` is the data
+    /// directory.
     pub(super) fn collected(&self, dir: &DataDir, path: &Path) -> Option<(std::path::PathBuf, String)> {
         if collector_began(dir) == self.collector_began {
             return None;

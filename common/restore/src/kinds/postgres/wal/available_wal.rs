@@ -1,4 +1,4 @@
-//! The segments and histories that the archive and a backup have together.
+//! The WAL segments and timeline histories that are available from the archive and the backup together.
 
 use crate::{BlobOpener, Result, error::postgres::PostgresError, read::journal::Journal};
 use holdfast_core::limits::PG_HISTORY_MAX;
@@ -8,31 +8,31 @@ use holdfast_postgres::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What there is of WAL, without that of a cluster that is replaced.
+/// The available WAL, excluding that of a cluster that is being replaced.
 pub(super) struct Known {
-    /// Whole segments.
+    /// The complete segments.
     pub(super) segments: ArchivedSegments,
-    /// Beginnings of segments, and how far they surely go.
+    /// The partial segments, each with the position up to which it is known to be valid.
     pub(super) partials: BTreeMap<Segment, Lsn>,
-    /// How timelines came to be.
+    /// The timeline histories.
     pub(super) histories: BTreeMap<TimelineId, TimelineHistory>,
-    /// The one of `partials` that the backup holds itself.
+    /// The entry of `partials` that comes from the backup itself.
     own_part: Option<Segment>,
     /// The `partials` that come from a stream.
     streamed: BTreeSet<Segment>,
 }
 
 impl Known {
-    /// What is archived, and the backup's own segments.
+    /// Collects the archived WAL and the backup's own segments.
     pub(super) fn of(
         opener: &mut BlobOpener,
         journal: &Journal,
         size: SegmentSize,
-        own: &[Segment],
+        backup_segments: &[Segment],
     ) -> Result<Self> {
         let mut segments = ArchivedSegments::new(size);
         let (mut histories, mut partials) = (BTreeMap::new(), BTreeSet::new());
-        for segment in own {
+        for segment in backup_segments {
             segments.insert(*segment).map_err(PostgresError::Way)?;
         }
         for name in journal.files().keys() {
@@ -46,7 +46,7 @@ impl Known {
                     let history = TimelineHistory::parse(timeline, &bytes).map_err(PostgresError::Way)?;
                     histories.insert(timeline, history);
                 }
-                // Notes of backups are for people.
+                // Backup history files are only informational.
                 Ok(WalFile::Backup { .. }) | Err(_) => {}
             }
         }
@@ -74,17 +74,20 @@ impl Known {
         })
     }
 
-    /// What leads a server to the live timeline from the backup's: `latest` only where no history has a higher number.
+    /// The timeline setting that leads a server from the backup's timeline to the live one. It is `latest` only if no
+    /// history has a higher number.
     pub(super) fn aim_at(
         &mut self,
         live: TimelineId,
-        own: TimelineId,
+        backup_timeline: TimelineId,
     ) -> Result<TargetTimeline, PostgresError> {
-        if live > own && !self.histories.contains_key(&live) {
+        if live > backup_timeline && !self.histories.contains_key(&live) {
             return Err(PostgresError::NoHistory { timeline: live });
         }
-        // Nothing before the backup is needed.
-        self.histories.entry(own).or_insert(TimelineHistory::root(own));
+        // No history before the backup is needed.
+        self.histories
+            .entry(backup_timeline)
+            .or_insert(TimelineHistory::root(backup_timeline));
         Ok(if self.histories.keys().any(|other| *other > live) {
             TargetTimeline::Is(live)
         } else {
@@ -92,17 +95,18 @@ impl Known {
         })
     }
 
-    /// Whether the archived history that a recovery follows knows another timeline by the number of the backup's.
-    pub(super) fn conflicts_with(&self, own: &TimelineHistory, aim: TargetTimeline) -> bool {
-        let followed = match aim {
-            TargetTimeline::Current => self.histories.get(&own.timeline()),
+    /// Whether the archived history that a recovery follows has a different timeline with the same number as the
+    /// backup's.
+    pub(super) fn conflicts_with(&self, backup_history: &TimelineHistory, target: TargetTimeline) -> bool {
+        let followed = match target {
+            TargetTimeline::Current => self.histories.get(&backup_history.timeline()),
             TargetTimeline::Is(timeline) => self.histories.get(&timeline),
             TargetTimeline::Latest => self.histories.values().next_back(),
         };
-        followed.is_some_and(|followed| own.conflicts_with(followed))
+        followed.is_some_and(|followed| backup_history.conflicts_with(followed))
     }
 
-    /// Adds the segment in which a standby's backup ends, unless what is archived of it goes further.
+    /// Adds the segment in which a standby's backup ends, unless the archive has more of it.
     pub(super) fn add_own_part(&mut self, segment: Segment, stop: Lsn) {
         if self.partials.get(&segment).is_none_or(|end| *end < stop) {
             self.partials.insert(segment, stop);
@@ -117,24 +121,25 @@ impl Known {
         end.filter(|_| self.streamed.contains(&segment) && !self.has(segment))
     }
 
-    /// Whether a whole segment is there.
+    /// Whether the complete segment is available.
     pub(super) fn has(&self, segment: Segment) -> bool {
         self.segments.contains(segment.timeline(), segment.number())
     }
 
-    /// Whether the first bytes of a segment are there where not all of it is; none: all.
+    /// Whether a partial segment covers the first `len` bytes. `None` asks for the entire segment, which no partial
+    /// covers.
     pub(super) fn has_part(&self, segment: Segment, len: Option<u32>) -> bool {
         let to = len.and_then(|len| segment.start().checked_add(u64::from(len)));
         to.is_some_and(|to| self.partials.get(&segment).is_some_and(|end| *end >= to))
     }
 
-    /// Names of the archived files on the way, and of the histories of all timelines.
-    pub(super) fn files(&self, on_way: &BTreeSet<Segment>, plan: &WalPlan, journal: &Journal) -> Vec<String> {
-        // All histories, also those off the way: a server that is promoted takes the next number that it finds free, and must
-        // not take one whose WAL is archived already.
+    /// The names of the archived files that replay needs, and of all timeline histories.
+    pub(super) fn files(&self, needed: &BTreeSet<Segment>, plan: &WalPlan, journal: &Journal) -> Vec<String> {
+        // Include all histories, even unrelated ones. A promoted server takes the next free timeline number, and must
+        // not take one whose WAL is already archived.
         let histories = self.histories.keys().map(|timeline| WalFile::History(*timeline));
         let part = plan.part.map(|part| part.segment);
-        let segments = on_way.iter().map(|segment| {
+        let segments = needed.iter().map(|segment| {
             // The record at a target position may end in the next segment.
             let is_next = part.is_none()
                 && plan.reaches.is_some_and(|last| last.number() < segment.number())

@@ -1,7 +1,9 @@
-//! `pg_wal` of a cluster that is restored over: its content is kept, and a disk of its own stays its place.
+//! Handles `pg_wal` during an in-place restore. The old WAL is kept, and a `pg_wal` on a separate disk stays on that
+//! disk.
 //!
-//! A plain directory is renamed. Behind a link or a mount point the files get second names in a subdirectory, and lose their first
-//! ones only when that is durable: at every moment one directory has all of them.
+//! A plain directory is renamed. Behind a symlink or a mount point, the files are hard-linked into a subdirectory, and
+//! the original names are removed only once those links are durable. At every moment, one directory holds all of the
+//! files.
 
 use crate::{
     AllowedTargets, Result,
@@ -23,13 +25,13 @@ use std::{
 };
 
 pub(crate) const NAME: &str = "pg_wal";
-/// How names of directories begin in which old WAL is kept.
+/// Name prefix of the directories in which old WAL is kept.
 pub(crate) const ASIDE: &str = "pg_wal.before-restore-";
 pub(crate) const STATUS: &[u8] = b"archive_status";
-/// What servers keep in `pg_wal` beside the WAL.
+/// The subdirectories that PostgreSQL keeps in `pg_wal`.
 const SUBDIRS: [&[u8]; 2] = [STATUS, b"summaries"];
 
-/// Opens a directory, through links.
+/// Opens a directory, following symlinks.
 pub(crate) fn follow(data: BorrowedFd<'_>, name: &str) -> rustix::io::Result<OwnedFd> {
     fs::openat(
         data,
@@ -43,8 +45,10 @@ pub(crate) fn is_link(data: BorrowedFd<'_>) -> bool {
     fs::readlinkat(data, NAME, Vec::new()).is_ok()
 }
 
-/// `pg_wal`, if it is a mount point or a link that stays. The cluster's owner can let a link lead anywhere, so it stays only if it
-/// leads to a directory of that owner, outside the data directory, to which restores may write.
+/// Opens `pg_wal` if it is a mount point or a symlink that can be kept.
+///
+/// The cluster's owner can point a symlink anywhere. So it is kept only if its target belongs to that owner, is outside
+/// the data directory, and is an allowed restore target.
 pub(crate) fn separate(
     data: BorrowedFd<'_>,
     owner: Owner,
@@ -54,29 +58,29 @@ pub(crate) fn separate(
         return open_dir(data, NAME.as_bytes()).ok();
     }
     let wal = follow(data, NAME).ok()?;
-    let place = place_of(&wal).ok()?;
-    let stays = !place.starts_with(place_of(data).ok()?)
+    let target = place_of(&wal).ok()?;
+    let is_kept = !target.starts_with(place_of(data).ok()?)
         && fs::fstat(&wal).ok()?.st_uid == owner.run_as().uid
-        && allowed.is_none_or(|allowed| allowed.hold(&place));
-    stays.then_some(wal)
+        && allowed.is_none_or(|allowed| allowed.hold(&target));
+    is_kept.then_some(wal)
 }
 
-/// The directories in which earlier restores kept WAL, by number, relative to the data directory.
+/// The directories in which earlier restores kept WAL, by number. The paths are relative to the data directory.
 pub(super) fn kept(data: BorrowedFd<'_>) -> Result<BTreeMap<u32, String>> {
     let mut found = BTreeMap::new();
-    for above in [".", NAME] {
-        let Ok(dir) = follow(data, above) else { continue };
-        for (name, _) in files::list(dir.as_fd()).map_err(failed("list", above.as_bytes()))? {
+    for parent in [".", NAME] {
+        let Ok(dir) = follow(data, parent) else { continue };
+        for (name, _) in files::list(dir.as_fd()).map_err(failed("list", parent.as_bytes()))? {
             let name = String::from_utf8_lossy(&name);
             if let Some(number) = name.strip_prefix(ASIDE).and_then(|number| number.parse().ok()) {
-                found.insert(number, format!("{above}/{name}"));
+                found.insert(number, format!("{parent}/{name}"));
             }
         }
     }
     Ok(found)
 }
 
-/// Keeps the WAL; gives where, relative to the data directory, or none if there is none.
+/// Moves the existing WAL aside. Returns its new path relative to the data directory, or `None` if there is no WAL.
 pub(crate) fn set_aside(
     data: BorrowedFd<'_>,
     separate: Option<&OwnedFd>,
@@ -105,20 +109,21 @@ pub(crate) fn set_aside(
     Ok(Some(format!("{NAME}/{name}")))
 }
 
-fn link_all(from: BorrowedFd<'_>, above: BorrowedFd<'_>, name: &[u8], owner: Owner) -> Result<OwnedFd> {
-    let to = make_dir(above, name)?;
+/// Creates the directory `name` in `parent`, and durably hard-links the WAL files of `from` into it.
+fn link_all(from: BorrowedFd<'_>, parent: BorrowedFd<'_>, name: &[u8], owner: Owner) -> Result<OwnedFd> {
+    let to = make_dir(parent, name)?;
     for file in servers_files(from)? {
         fs::linkat(from, &file[..], &to, &file[..], AtFlags::empty()).map_err(failed("keep aside", &file))?;
     }
     let synced = owner
         .give(to.as_fd(), owner.dir_mode())
         .and_then(|()| fs::fsync(&to))
-        .and_then(|()| fs::fsync(above));
+        .and_then(|()| fs::fsync(parent));
     synced.map_err(failed("sync", name))?;
     Ok(to)
 }
 
-/// Removes what a server or an interrupted restore wrote there.
+/// Removes the files that a server or an interrupted restore wrote to `pg_wal`.
 pub(crate) fn clear(wal: BorrowedFd<'_>) -> Result<()> {
     let subdirs: Vec<OwnedFd> = SUBDIRS
         .iter()
@@ -132,7 +137,8 @@ pub(crate) fn clear(wal: BorrowedFd<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Gives the WAL to whom the cluster belongs, whoever's it was where the agent gathered it, and syncs its file system.
+/// Gives the WAL to the cluster's owner, whoever owned it when the agent collected it. Syncs its file system if that is
+/// separate.
 pub(crate) fn hand_over(wal: BorrowedFd<'_>, owner: Owner, is_separate: bool) -> Result<()> {
     let status = make_dir(wal, STATUS)?;
     for dir in [status.as_fd(), wal] {
@@ -151,9 +157,10 @@ pub(crate) fn hand_over(wal: BorrowedFd<'_>, owner: Owner, is_separate: bool) ->
     Ok(())
 }
 
-/// Segments, histories, their status files and summaries, whose names all begin with a timeline; also under temporary names.
+/// Lists the segments, history files, status files and summaries, whose names all begin with a timeline ID. Temporary
+/// files of a restore are included.
 fn servers_files(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
-    let is_ours = |name: &[u8]| {
+    let is_wal_file = |name: &[u8]| {
         name.starts_with(b".holdfast-")
             || name
                 .get(..8)
@@ -162,11 +169,11 @@ fn servers_files(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
     let all = files::list(dir).map_err(failed("list", NAME.as_bytes()))?;
     Ok(all
         .into_iter()
-        .filter_map(|(name, is_file)| (is_file && is_ours(&name)).then_some(name))
+        .filter_map(|(name, is_file)| (is_file && is_wal_file(&name)).then_some(name))
         .collect())
 }
 
-/// The cluster whose segments lie there; none if there are none.
+/// The system identifier in the segments in `pg_wal`, or `None` if there are none.
 pub(crate) fn system_id(data: BorrowedFd<'_>) -> Result<Option<SystemId>> {
     let wal = follow(data, NAME).map_err(failed("open", NAME.as_bytes()))?;
     Ok(servers_files(wal.as_fd())?.iter().find_map(|name| {

@@ -17,52 +17,59 @@ use std::{
     os::fd::{AsFd as _, OwnedFd},
 };
 
-/// Who asks for the latest state must not get an older one in silence.
-pub(crate) fn refuse_loss(plan: &Plan, way: &Way, to: &RecoverTo) -> Result<(), PostgresError> {
+/// Refuses a recovery to the latest state that would silently end at an older one.
+pub(crate) fn refuse_loss(plan: &Plan, recovery_path: &Way, to: &RecoverTo) -> Result<(), PostgresError> {
     streamed::refuse_damaged_tail(to)?;
-    let wanted = to.recovery.target == RecoveryTarget::Latest || way.is_open_ended;
-    if wanted && !way.diverged.is_empty() {
-        return Err(PostgresError::Diverged(way.diverged.named().join(", ")));
+    let wants_latest = to.recovery.target == RecoveryTarget::Latest || recovery_path.is_open_ended;
+    if wants_latest && !recovery_path.diverged.is_empty() {
+        return Err(PostgresError::Diverged(recovery_path.diverged.named().join(", ")));
     }
-    if !wanted || way.cut_off.is_empty() {
+    if !wants_latest || recovery_path.cut_off.is_empty() {
         return Ok(());
     }
-    let (dir, segments) = (plan.dir.display().to_string(), way.cut_off.named().join(", "));
-    let newest = way.cut_off.iter().map(Segment::timeline).max();
-    Err(match newest.filter(|newest| *newest > way.timeline) {
+    let (dir, segments) = (
+        plan.dir.display().to_string(),
+        recovery_path.cut_off.named().join(", "),
+    );
+    let newest = recovery_path.cut_off.iter().map(Segment::timeline).max();
+    Err(match newest.filter(|newest| *newest > recovery_path.timeline) {
         Some(timeline) => PostgresError::OtherTimeline {
             dir,
             timeline,
             segments,
-            follows: way.timeline,
+            follows: recovery_path.timeline,
         },
         None => PostgresError::WouldLose { dir, segments },
     })
 }
 
-/// An empty survey for what a server replays of a backup and the way behind it.
-fn survey(manifest: &Manifest, way: Option<&Way>) -> WalSurvey {
+/// An empty survey that covers the WAL a server replays: the backup's own, and then the recovery path.
+fn survey(manifest: &Manifest, recovery_path: Option<&Way>) -> WalSurvey {
     let survey = WalSurvey::replayed_from(manifest.start_lsn);
-    let Some(way) = way else {
+    let Some(recovery_path) = recovery_path else {
         return survey.checking(manifest.stop_lsn.checked_sub(1));
     };
-    let cut = way.part.and_then(|part| part.until?.checked_sub(1));
+    let cut = recovery_path.part.and_then(|part| part.until?.checked_sub(1));
     let within = |until: Option<Lsn>| until.into_iter().chain(cut).min();
-    survey.until(within(way.until)).checking(within(way.needed_until))
+    survey
+        .until(within(recovery_path.until))
+        .checking(within(recovery_path.needed_until))
 }
 
 /// The time of the survey's last commit, unless replay might end before that commit.
 pub(crate) fn last_commit_at(
     survey: &WalSurvey,
     manifest: &Manifest,
-    way: Option<&Way>,
+    recovery_path: Option<&Way>,
 ) -> Option<UnixMillis> {
     let (_, last) = survey.commits()?;
-    let is_before_end = match way.map(|way| &way.recovery.target) {
+    let is_before_end = match recovery_path.map(|recovery_path| &recovery_path.recovery.target) {
         None | Some(RecoveryTarget::Immediate) => last.lsn < manifest.stop_lsn,
         Some(RecoveryTarget::Latest) => true,
         Some(RecoveryTarget::Lsn(lsn)) => {
-            last.lsn < *lsn || (last.lsn == *lsn && way.is_some_and(|way| way.recovery.inclusive))
+            last.lsn < *lsn
+                || (last.lsn == *lsn
+                    && recovery_path.is_some_and(|recovery_path| recovery_path.recovery.inclusive))
         }
         // The server finds these targets itself. A time that was located in the WAL has become an LSN.
         Some(RecoveryTarget::Time(_) | RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
@@ -71,29 +78,30 @@ pub(crate) fn last_commit_at(
     (is_before_end && is_intact).then_some(last.at)
 }
 
-/// Surveys the very segments that will go into `pg_wal`, before a cluster is given up for them.
+/// Surveys the segments that will go into `pg_wal`, before an existing cluster is overwritten.
 pub(crate) fn survey_ahead(
     opener: &mut BlobOpener,
     (snapshot, manifest): (&Snapshot, &Manifest),
-    way: Option<&Way>,
+    recovery_path: Option<&Way>,
     wal: Option<WalSource<'_>>,
     check_cancelled: impl Fn() -> Result<()>,
 ) -> Result<WalSurvey> {
     let size = manifest.wal_segment_size;
     let mut later = BTreeSet::new();
-    if let Some(way) = way {
+    if let Some(recovery_path) = recovery_path {
         later.extend(
-            way.files
+            recovery_path
+                .files
                 .iter()
                 .map(|name| name.trim_end_matches(".partial").to_owned()),
         );
-        later.extend(way.taken_over.iter().map(|segment| segment.to_string()));
+        later.extend(recovery_path.taken_over.iter().map(|segment| segment.to_string()));
     }
-    let own = size.segments_between(manifest.timeline, manifest.start_lsn, manifest.stop_lsn);
-    let names = own
+    let backup_segments = size.segments_between(manifest.timeline, manifest.start_lsn, manifest.stop_lsn);
+    let names = backup_segments
         .map(|segment| segment.to_string())
         .chain(later.iter().cloned());
-    let mut survey = survey(manifest, way);
+    let mut survey = survey(manifest, recovery_path);
     for segment in replayed(names, size) {
         check_cancelled()?;
         survey.begin(segment);
@@ -105,7 +113,8 @@ pub(crate) fn survey_ahead(
     Ok(survey)
 }
 
-/// Refuses WAL whose replay would end early. Only a note where that is accepted, or a standby can get the rest from its primary.
+/// Refuses WAL whose replay would end early. Returns a note instead if the loss is accepted, or if a standby can get
+/// the rest from its primary.
 pub(crate) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Option<Note>, PostgresError> {
     let Some(error) = survey.wal_break().map(PostgresError::BrokenWal) else {
         return Ok(None);
@@ -125,18 +134,18 @@ pub(crate) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Opti
     }))
 }
 
-/// Fills a survey from the segments in `pg_wal`.
+/// Surveys the segments in `pg_wal`.
 pub(crate) fn survey_placed(
     wal: &OwnedFd,
     manifest: &Manifest,
-    way: Option<&Way>,
+    recovery_path: Option<&Way>,
     check_cancelled: impl Fn() -> Result<()>,
 ) -> Result<WalSurvey> {
     let names = files::list(wal.as_fd()).map_err(files::failed("list", b"pg_wal"))?;
     let names = names
         .into_iter()
         .filter_map(|(name, _)| String::from_utf8(name).ok());
-    let mut survey = survey(manifest, way);
+    let mut survey = survey(manifest, recovery_path);
     for segment in replayed(names, manifest.wal_segment_size) {
         check_cancelled()?;
         look_through(

@@ -1,8 +1,11 @@
-//! The WAL of a cluster that is restored over: what it alone has, and what of that surely goes on where the archive ends.
+//! Finds unarchived WAL in the cluster that an in-place restore replaces, and decides which of it provably continues
+//! the archive.
 //!
-//! A server that died may have committed transactions that are archived nowhere: in segments that waited to be archived, and in
-//! the one that was written to. A recovery to the latest state takes them from there. The directory itself is only read; it goes
-//! aside as it is. So did those of earlier restores over the same cluster, which may have what this one has lost since.
+//! A crashed server may have committed transactions that were never archived. They are in segments that were waiting
+//! for the archiver, or in the segment that was being written. A recovery to the latest state takes them from there.
+//!
+//! The WAL directory is only read, and is moved aside unchanged. Directories that earlier restores of the same cluster
+//! moved aside are searched too, because they may hold WAL that the current one has since lost.
 
 mod classify;
 mod streamed;
@@ -41,32 +44,33 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-/// Bytes that are read at a time.
+/// Size of the read buffer, in bytes.
 const PIECE: usize = 256 * 1024;
-/// Directories that are looked into, each held open: whoever restores more often over one cluster has taken a backup since.
+/// Maximum number of directories to search; each is held open. After more in-place restores than this, a newer backup
+/// is expected to exist.
 const DIRS_MAX: usize = 16;
 
-/// All that a restore puts aside, or has put aside.
+/// The WAL directories that this restore will move aside, or that earlier restores moved aside.
 pub(crate) struct OldWal {
-    /// The one that this restore puts aside, and then those of earlier ones, the newest first.
+    /// The replaced cluster's directory first, then those from earlier restores, newest first.
     dirs: Vec<WalDir>,
-    /// Segments that go on where the archive ends, and in which directory each is.
+    /// The segments that continue the archive, each with the index of its directory in `dirs`.
     follows: BTreeMap<Segment, usize>,
 }
 
-/// A directory of WAL, held open: it is renamed later.
+/// A WAL directory. It is held open because it is renamed later.
 struct WalDir {
     dir: OwnedFd,
-    /// Segments that are what their names say, and whether the server meant to archive them still.
+    /// The segments whose header matches their name, and whether each was still waiting to be archived.
     segments: BTreeMap<Segment, bool>,
     histories: BTreeMap<TimelineId, TimelineHistory>,
 }
 
 impl OldWal {
-    /// Looks at the WAL that a restore will put aside, or has put aside already.
+    /// Scans the WAL that the restore will move aside, and the WAL that was moved aside earlier.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub(crate) fn look(
         plan: &Plan,
         backup: &Backup,
@@ -91,10 +95,11 @@ impl OldWal {
         }))
     }
 
-    /// Sorts what is not archived of the cluster that is replaced; what goes on from the archive is found in all directories.
+    /// Classifies the replaced cluster's unarchived segments, and records the segments in any directory that continue
+    /// the archive.
     ///
     /// # Errors
-    /// Those of reading the archive and the files.
+    /// If the archive or the files cannot be read.
     pub(super) fn sort(
         &mut self,
         opener: &mut BlobOpener,
@@ -105,29 +110,29 @@ impl OldWal {
         let switches: Vec<Switch> = histories.flat_map(TimelineHistory::switches).collect();
         let mut replaced = Sorted::default();
         let diverged = self.drop_outdated(opener, journal, known)?;
-        // What one directory has may go on from what another one has.
+        // Repeat until nothing is added: segments in one directory may continue those in another.
         loop {
-            let before = self.follows.len();
-            for (at, dir) in self.dirs.iter().enumerate() {
+            let count_before = self.follows.len();
+            for (index, dir) in self.dirs.iter().enumerate() {
                 let follows = &self.follows;
-                let (ours, others) = dir.split(known);
+                let (same_history, other_history) = dir.split(known);
                 let mut sorted = sort(
-                    &ours,
+                    &same_history,
                     &switches,
                     |segment| known.has(segment) || follows.contains_key(&segment),
                     |link| known.has_part(link.before, link.len),
                     |link| self.is_same(opener, journal, dir, link),
                 )?;
                 let found = sorted.follow.iter();
-                let found = found.map(|segment| Ok((*segment, self.fullest(*segment, at)?)));
+                let found = found.map(|segment| Ok((*segment, self.fullest(*segment, index)?)));
                 self.follows.extend(found.collect::<Result<Vec<_>>>()?);
-                if at == 0 {
-                    sorted.diverged.extend(others);
+                if index == 0 {
+                    sorted.diverged.extend(other_history);
                     sorted.follow.append(&mut replaced.follow);
                     replaced = sorted;
                 }
             }
-            if self.follows.len() == before {
+            if self.follows.len() == count_before {
                 replaced.diverged.extend(self.refused(opener, journal));
                 replaced.overwritten = diverged;
                 return Ok(replaced);
@@ -135,8 +140,9 @@ impl OldWal {
         }
     }
 
-    /// The segment that the replaced server has to archive next, if the archive has another content under its name; and those behind
-    /// it. Damage in the archive is for the recovery to report, if it needs that segment.
+    /// If the archive has different content under the name of the segment that the replaced server must archive next,
+    /// returns that segment and its successors. Damage in the archive is ignored here; the recovery reports it if it
+    /// needs the segment.
     fn refused(&self, opener: &mut BlobOpener, journal: &Journal) -> Vec<Segment> {
         let Some(dir) = self.dirs.first() else {
             return Vec::new();
@@ -158,22 +164,23 @@ impl OldWal {
             .collect()
     }
 
-    /// The directory in which a segment goes on furthest, from that one on. A recovery that left a timeline in it has a copy with nothing
-    /// but zeros behind that.
-    fn fullest(&self, segment: Segment, at: usize) -> Result<usize> {
-        let mut fullest = at;
-        for (other, dir) in self.dirs.iter().enumerate().skip(at + 1) {
+    /// The index of the directory, from `first` on, that has the longest copy of a segment. A recovery that left the
+    /// timeline within the segment has a copy with only zeros after that point.
+    fn fullest(&self, segment: Segment, first: usize) -> Result<usize> {
+        let mut longest = first;
+        for (other, dir) in self.dirs.iter().enumerate().skip(first + 1) {
             if dir.segments.contains_key(&segment) {
-                let (short, long) = (self.dirs[fullest].open(segment)?, dir.open(segment)?);
+                let (short, long) = (self.dirs[longest].open(segment)?, dir.open(segment)?);
                 if goes_on(&short, &long).map_err(reading(&segment.to_string()))? {
-                    fullest = other;
+                    longest = other;
                 }
             }
         }
-        Ok(fullest)
+        Ok(longest)
     }
 
-    /// Compares what a directory has with what is archived, or was found before; none where that cannot be read.
+    /// Compares a segment in `dir` with its counterpart in the archive or in `follows`. Returns `None` if there is no
+    /// counterpart to read.
     fn is_same(
         &self,
         opener: &mut BlobOpener,
@@ -193,7 +200,7 @@ impl OldWal {
             io::copy(&mut dir.open(link.here)?, &mut survey).map_err(reading(&link.here.to_string()))?;
             return Ok(Some(survey.is_chained()));
         }
-        let mut comparing = Comparing {
+        let mut comparer = Comparing {
             file: dir.open(link.here)?,
             left: link.len.map_or(u64::MAX, u64::from),
             is_same: true,
@@ -201,49 +208,49 @@ impl OldWal {
         let name = link.before.to_string();
         let partial = WalFile::Partial(link.before).to_string();
         let found = self.follows.get(&link.before);
-        if let Some(other) = found.and_then(|at| self.dirs.get(*at)) {
-            let copied = io::copy(&mut other.open(link.before)?, &mut comparing);
+        if let Some(other) = found.and_then(|index| self.dirs.get(*index)) {
+            let copied = io::copy(&mut other.open(link.before)?, &mut comparer);
             copied.map_err(reading(&name))?;
         } else if journal.files().contains_key(&name) {
-            journal.write(opener, &name, &mut comparing)?;
+            journal.write(opener, &name, &mut comparer)?;
         } else if link.len.is_some() && journal.files().contains_key(&partial) {
-            journal.write(opener, &partial, &mut comparing)?;
+            journal.write(opener, &partial, &mut comparer)?;
         } else {
             return Ok(None);
         }
-        Ok(Some(comparing.is_same))
+        Ok(Some(comparer.is_same))
     }
 
-    /// Reads the replaced cluster's WAL from where it was put aside.
+    /// From now on, reads the replaced cluster's WAL from the directory to which it was moved.
     pub(crate) fn moved_to(&mut self, aside: OwnedFd) {
         if let Some(first) = self.dirs.first_mut() {
             first.dir = aside;
         }
     }
 
-    /// Segments that go on where the archive ends.
+    /// The segments that continue the archive.
     pub(super) fn follows(&self) -> impl Iterator<Item = Segment> {
         self.follows.keys().copied()
     }
 
-    /// Whether that one does.
+    /// Whether this segment continues the archive.
     pub(super) fn is_followed(&self, segment: Segment) -> bool {
         self.follows.contains_key(&segment)
     }
 
-    /// Whether the server that is replaced meant to archive that one still.
+    /// Whether the replaced server still had to archive this segment.
     pub(super) fn is_ready(&self, segment: Segment) -> bool {
         self.dirs
             .first()
             .is_some_and(|dir| dir.segments.get(&segment) == Some(&true))
     }
 
-    /// How a timeline came to be, as the newest directory has it.
+    /// The history of a timeline, from the newest directory that has one.
     pub(super) fn history(&self, timeline: TimelineId) -> Option<&TimelineHistory> {
         self.dirs.iter().find_map(|dir| dir.histories.get(&timeline))
     }
 
-    /// The timelines of which any directory has a history.
+    /// The timelines for which any directory has a history file.
     pub(super) fn timelines(&self) -> BTreeSet<TimelineId> {
         self.dirs
             .iter()
@@ -251,18 +258,18 @@ impl OldWal {
             .collect()
     }
 
-    /// When the last of these segments was written to.
+    /// The latest modification time among these segments.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub(super) fn written_at(&self, segments: &BTreeSet<Segment>) -> Result<Option<UnixMillis>> {
         let mut newest = None;
-        for (segment, at) in &self.follows {
+        for (segment, index) in &self.follows {
             if segments.contains(segment)
-                && let Some(dir) = self.dirs.get(*at)
+                && let Some(dir) = self.dirs.get(*index)
             {
                 let file = dir.open(*segment)?;
-                let written = file.metadata().and_then(|about| about.modified());
+                let written = file.metadata().and_then(|metadata| metadata.modified());
                 let written = written.map_err(reading(&segment.to_string()))?;
                 let since = written.duration_since(UNIX_EPOCH).unwrap_or_default();
                 newest = newest.max(UnixMillis::try_from(since.as_millis()).ok());
@@ -271,29 +278,29 @@ impl OldWal {
         Ok(newest)
     }
 
-    /// The content of a segment that goes on where the archive ends.
+    /// Opens a segment that continues the archive.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub(super) fn read(&self, segment: Segment) -> Result<impl io::Read> {
-        let dir = self.follows.get(&segment).and_then(|at| self.dirs.get(*at));
+        let dir = self.follows.get(&segment).and_then(|index| self.dirs.get(*index));
         let file = dir.map(|dir| dir.open(segment)).transpose()?;
         file.ok_or_else(|| RestoreError::NoSuchPath(segment.to_string().into_bytes()))
     }
 
-    /// Copies a segment; under its name only when it is whole. Gives its bytes.
+    /// Copies a segment into `to`, where it gets its final name only when it is complete. Returns its length.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub(crate) fn copy(&self, segment: Segment, to: BorrowedFd<'_>) -> Result<u64> {
-        let dir = self.follows.get(&segment).and_then(|at| self.dirs.get(*at));
+        let dir = self.follows.get(&segment).and_then(|index| self.dirs.get(*index));
         dir.map_or(Ok(0), |dir| dir.copy(&segment.to_string(), to))
     }
 
-    /// Copies the history of a timeline. Gives its bytes.
+    /// Copies the history file of a timeline into `to`. Returns its length.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub(crate) fn copy_history(&self, timeline: TimelineId, to: BorrowedFd<'_>) -> Result<u64> {
         let dir = self.dirs.iter().find(|dir| dir.histories.contains_key(&timeline));
         dir.map_or(Ok(0), |dir| dir.copy(&WalFile::History(timeline).to_string(), to))
@@ -303,11 +310,11 @@ impl OldWal {
 impl WalDir {
     fn look(dir: OwnedFd, size: SegmentSize, cluster: &Cluster) -> Result<Self> {
         let ready = ready(&dir);
-        let (mut named, mut histories) = (Vec::new(), BTreeMap::new());
+        let (mut candidates, mut histories) = (Vec::new(), BTreeMap::new());
         for (name, is_file) in files::list(dir.as_fd()).map_err(failed("list", b"pg_wal"))? {
             let text = std::str::from_utf8(&name).ok().filter(|_| is_file);
             match text.and_then(|name| WalFile::parse(name, size).ok()) {
-                Some(WalFile::Segment(segment)) => named.push(segment),
+                Some(WalFile::Segment(segment)) => candidates.push(segment),
                 Some(WalFile::History(timeline)) => {
                     let bytes = files::read(dir.as_fd(), &name, PG_HISTORY_MAX)?;
                     let history = bytes.and_then(|bytes| TimelineHistory::parse(timeline, &bytes).ok());
@@ -317,7 +324,7 @@ impl WalDir {
             }
         }
         let mut segments = BTreeMap::new();
-        for segment in named {
+        for segment in candidates {
             if is_that(&dir, segment, cluster, histories.get(&segment.timeline()))? {
                 segments.insert(segment, ready.contains(&segment.to_string()));
             }
@@ -329,17 +336,18 @@ impl WalDir {
         })
     }
 
-    /// Its segments, and apart those of a timeline that only has the number of an archived one.
+    /// Splits the segments in two. The second set belongs to timelines that share an archived timeline's ID but have a
+    /// different history.
     fn split(&self, known: &Known) -> (BTreeMap<Segment, bool>, BTreeSet<Segment>) {
         let is_other = |segment: &Segment| {
             let timeline = segment.timeline();
             let both = self.histories.get(&timeline).zip(known.histories.get(&timeline));
-            both.is_some_and(|(here, there)| !here.switches().eq(there.switches()))
+            both.is_some_and(|(local, archived)| !local.switches().eq(archived.switches()))
         };
         let all = self.segments.iter().map(|(segment, ready)| (*segment, *ready));
-        let (others, ours): (BTreeMap<_, _>, _) = all.partition(|(segment, _)| is_other(segment));
+        let (others, same_history): (BTreeMap<_, _>, _) = all.partition(|(segment, _)| is_other(segment));
         let others = others.into_keys().filter(|segment| !known.has(*segment));
-        (ours, others.collect())
+        (same_history, others.collect())
     }
 
     fn open(&self, segment: Segment) -> Result<File> {
@@ -362,7 +370,7 @@ impl WalDir {
     }
 }
 
-/// Where that WAL is now.
+/// Opens the directories that hold old WAL, newest first.
 fn old_dirs(plan: &Plan, allowed: Option<&AllowedTargets>) -> Result<Vec<OwnedFd>> {
     if plan.begin == Begin::Fresh {
         return Ok(Vec::new());
@@ -373,10 +381,11 @@ fn old_dirs(plan: &Plan, allowed: Option<&AllowedTargets>) -> Result<Vec<OwnedFd
     let is_in_place = plan.begin == Begin::Replace || Marker::phase_in(dir.as_fd())? == Some(Phase::Aside);
     let names = files::list(dir.as_fd()).map_err(failed("list", b"the data directory"))?;
     let has_wal = names.iter().any(|(name, _)| name == b"pg_wal");
-    // Where this restore has put one aside already, that is the newest.
+    // If this restore has already moved a directory aside, that one is the newest.
     let in_place = (is_in_place && has_wal).then(|| "pg_wal".to_owned());
     let aside = directory::kept(dir.as_fd())?.into_values().rev();
-    // A link to another file system is usual here, and followed: only files that are segments of this cluster are read.
+    // `pg_wal` is often a symlink to another file system. Following it is safe, because only segments of this cluster
+    // are read.
     let open = |name: String| directory::follow(dir.as_fd(), &name).map_err(failed("open", name.as_bytes()));
     in_place
         .into_iter()
@@ -386,7 +395,7 @@ fn old_dirs(plan: &Plan, allowed: Option<&AllowedTargets>) -> Result<Vec<OwnedFd
         .collect()
 }
 
-/// Names that the server wanted to be archived.
+/// The names of the files that have a `.ready` status file, and so are waiting to be archived.
 fn ready(wal: &OwnedFd) -> BTreeSet<String> {
     let Ok(status) = open_dir(wal, b"archive_status") else {
         return BTreeSet::new();
@@ -410,6 +419,7 @@ fn open(wal: &OwnedFd, name: &str) -> Result<File> {
     .map_err(failed("open", name.as_bytes()))
 }
 
+/// Returns a function that wraps an error from reading the file `name`.
 fn reading(name: &str) -> impl Fn(io::Error) -> RestoreError {
     move |source| RestoreError::Io {
         doing: "read",
@@ -418,8 +428,8 @@ fn reading(name: &str) -> impl Fn(io::Error) -> RestoreError {
     }
 }
 
-/// Whether a file is the segment that its name says; one that was renamed for later use is not. After a promotion that may be one
-/// of the old timeline with the very same position.
+/// Whether a file's header matches its segment name. A recycled segment does not match. After a promotion, it may even
+/// be an old timeline's segment with the same position.
 fn is_that(
     wal: &OwnedFd,
     segment: Segment,
@@ -428,64 +438,69 @@ fn is_that(
 ) -> Result<bool> {
     let name = segment.to_string();
     let file = open(wal, &name)?;
-    let about = file.metadata().map_err(reading(&name))?;
+    let metadata = file.metadata().map_err(reading(&name))?;
     let mut head = [0; WAL_HEADER_LEN];
-    if !about.is_file() || file.read_exact_at(&mut head, 0).is_err() {
+    if !metadata.is_file() || file.read_exact_at(&mut head, 0).is_err() {
         return Ok(false);
     }
     let checked = WalHeader::decode(&head).and_then(|header| {
-        header.check(segment, about.len(), cluster)?;
+        header.check(segment, metadata.len(), cluster)?;
         history.map_or(Ok(()), |history| header.check_history(segment, history))
     });
     Ok(checked.is_ok())
 }
 
-/// Whether one file is the beginning of the other, with zeros for the rest.
+/// Whether `short` is a proper prefix of `long`, padded with zeros to the same length.
 fn goes_on(short: &File, long: &File) -> io::Result<bool> {
-    let (mut here, mut there) = (Vec::with_capacity(PIECE), Vec::with_capacity(PIECE));
+    let (mut short_buffer, mut long_buffer) = (Vec::with_capacity(PIECE), Vec::with_capacity(PIECE));
     let mut differs = false;
     loop {
-        for (file, piece) in [(short, &mut here), (long, &mut there)] {
-            piece.clear();
-            file.take(PIECE as u64).read_to_end(piece)?;
+        for (file, buffer) in [(short, &mut short_buffer), (long, &mut long_buffer)] {
+            buffer.clear();
+            file.take(PIECE as u64).read_to_end(buffer)?;
         }
-        if here.is_empty() || here.len() != there.len() {
-            return Ok(differs && here.len() == there.len());
+        if short_buffer.is_empty() || short_buffer.len() != long_buffer.len() {
+            return Ok(differs && short_buffer.len() == long_buffer.len());
         }
-        let same = if differs {
+        let common_len = if differs {
             0
         } else {
-            here.iter()
-                .zip(&there)
-                .take_while(|(here, there)| here == there)
+            short_buffer
+                .iter()
+                .zip(&long_buffer)
+                .take_while(|(short_buffer, long_buffer)| short_buffer == long_buffer)
                 .count()
         };
-        differs |= same < here.len();
-        if here[same..].iter().any(|byte| *byte != 0) {
+        differs |= common_len < short_buffer.len();
+        if short_buffer[common_len..].iter().any(|byte| *byte != 0) {
             return Ok(false);
         }
     }
 }
 
-/// Compares what is written to it with a file.
+/// A writer that compares the bytes it receives with a file.
 struct Comparing {
     file: File,
-    /// Bytes that are to be compared still.
+    /// The number of bytes that remain to be compared.
     left: u64,
     is_same: bool,
 }
 
 impl Write for Comparing {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = &bytes[..bytes.len().min(PIECE)];
-        let compared = &taken[..taken.len().min(usize::try_from(self.left).unwrap_or(usize::MAX))];
+        let accepted = &bytes[..bytes.len().min(PIECE)];
+        let compared = &accepted[..accepted
+            .len()
+            .min(usize::try_from(self.left).unwrap_or(usize::MAX))];
         if self.is_same && !compared.is_empty() {
-            let mut there = Vec::with_capacity(compared.len());
-            (&self.file).take(compared.len() as u64).read_to_end(&mut there)?;
-            self.is_same = there == compared;
+            let mut expected = Vec::with_capacity(compared.len());
+            (&self.file)
+                .take(compared.len() as u64)
+                .read_to_end(&mut expected)?;
+            self.is_same = expected == compared;
             self.left -= compared.len() as u64;
         }
-        Ok(taken.len())
+        Ok(accepted.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -493,7 +508,7 @@ impl Write for Comparing {
     }
 }
 
-/// Runs of segments in words, such as `A to B, C`.
+/// Formats each run of consecutive segments, such as `A to B` or `C`.
 pub(super) fn named(segments: &BTreeSet<Segment>) -> Vec<String> {
     let mut runs: Vec<(Segment, Segment)> = Vec::new();
     for segment in segments {
@@ -521,7 +536,7 @@ mod tests {
         Segment::new(TimelineId::FIRST, number, SegmentSize::MIN).unwrap()
     }
 
-    /// The head of segment 3, of a server of version 15 with segments of 4 MiB.
+    /// The first bytes of segment 3 from PostgreSQL 15 with 4 MiB segments.
     const HEAD: &[u8] =
         include_bytes!("../../../../../sources/postgres/tests/golden/wal-15-000000010000000000000003.bin");
 
@@ -540,13 +555,13 @@ mod tests {
             let file = File::options().write(true).open(path).unwrap();
             file.set_len(u64::from(header.segment_len)).unwrap();
         }
-        // Timeline 2 began in that segment, or before it.
+        // Timeline 2 begins either in that segment or before it.
         for (left_at, found) in [("0/C00100", 2), ("0/800100", 1)] {
             let history = format!("1\t{left_at}\tno recovery target specified\n");
             std::fs::write(temporary.path().join("00000002.history"), history).unwrap();
             let dir = target_dir::look(temporary.path(), None).unwrap().unwrap();
-            let looked = WalDir::look(dir, size, &cluster).unwrap();
-            assert_eq!(looked.segments.len(), found, "{left_at}");
+            let scanned = WalDir::look(dir, size, &cluster).unwrap();
+            assert_eq!(scanned.segments.len(), found, "{left_at}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Puts the WAL of a recovery into `pg_wal`.
+//! Writes the WAL that a recovery needs into `pg_wal`.
 
 use crate::{
     BlobOpener, RestoreError, Result,
@@ -17,21 +17,22 @@ use std::{
     os::fd::BorrowedFd,
 };
 
-/// Puts the way's files into `pg_wal`, each under its name only when it is whole. Those that are there stay.
+/// Writes the journal files of a recovery path into `pg_wal`. Each gets its final name only when it is complete. Other
+/// files there are kept.
 pub(crate) fn place(
     opener: &mut BlobOpener,
     journal: &Journal,
-    way: &Way,
+    path: &Way,
     wal: BorrowedFd<'_>,
-    mut placed: impl FnMut(u64) -> Result<()>,
+    mut on_written: impl FnMut(u64) -> Result<()>,
 ) -> Result<()> {
-    for name in &way.files {
+    for name in &path.files {
         let Some(expected) = journal.files().get(name) else {
             continue;
         };
         let temporary = format!(".holdfast-{name}");
-        // Servers look for no `.partial`.
-        let to = name.strip_suffix(".partial").unwrap_or(name);
+        // PostgreSQL does not look for `.partial` files.
+        let final_name = name.strip_suffix(".partial").unwrap_or(name);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
         let file = open_below(wal, temporary.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
             .map_err(failed("create", name.as_bytes()))?;
@@ -42,20 +43,20 @@ pub(crate) fn place(
                 "the length of a file differs from that in the catalog",
             ));
         }
-        fs::renameat(wal, &temporary, wal, to).map_err(failed("rename", name.as_bytes()))?;
-        if journal.streamed_file(name).is_some() && to != name.as_str() {
+        fs::renameat(wal, &temporary, wal, final_name).map_err(failed("rename", name.as_bytes()))?;
+        if journal.streamed_file(name).is_some() && final_name != name.as_str() {
             // Otherwise the server would archive the padded file as a finished segment.
-            let done = format!("archive_status/{to}.done");
+            let done = format!("archive_status/{final_name}.done");
             open_below(wal, done.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
                 .map_err(failed("create", done.as_bytes()))?;
         }
-        placed(len)?;
+        on_written(len)?;
     }
     Ok(())
 }
 
-/// Writes zeros from where on the last segment does not belong to the way, as a promotion does in its copy of it: servers replay
-/// whatever they can read there.
+/// Zeroes the part of the last segment that is not on the recovery path, as a promotion does in its copy. The server
+/// would otherwise replay every readable record there.
 pub(crate) fn cut(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
     let LastPart {
         segment,
@@ -81,10 +82,10 @@ pub(crate) fn cut(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Gives a timeline that was left in the middle of a segment its last segment, from the copy that the next timeline begins with.
+/// Recreates the last segment of a timeline that ended in mid-segment, from the first segment of the next timeline.
 ///
-/// Replay does not need it, but the WAL summarizer (`summarize_wal`) does: without it that fails for ever, and no WAL is removed.
-/// The file is marked as archived, since it is no whole segment.
+/// Replay does not need this segment, but the WAL summarizer (`summarize_wal`) does. Without it the summarizer fails
+/// forever, and no WAL is removed. The file is marked as archived, because it is not a complete segment.
 pub(crate) fn complete_timeline(switch: Switch, size: SegmentSize, wal: BorrowedFd<'_>) -> Result<()> {
     let [segment, next] = [switch.left, switch.begun].map(|timeline| size.segment_at(timeline, switch.at));
     let (Ok(mut from), 1..) = (

@@ -1,9 +1,9 @@
-//! Recovery beyond the end of a backup: the WAL on the way is found before anything is written, and put where the server
-//! looks for it.
+//! Plans PostgreSQL recovery beyond the end of a backup. All WAL that is needed to reach the target is located before
+//! anything is written.
 //!
-//! All of it goes into `pg_wal`. A server in recovery asks its `restore_command` first and takes what lies there when that
-//! has none: so a command that never has any is enough, and the server needs neither a controller nor an agent while it
-//! replays.
+//! The restore puts all of that WAL into `pg_wal`. A recovering server tries its `restore_command` first and falls back
+//! to `pg_wal`. A command that always fails is therefore enough, and the server needs neither a controller nor an agent
+//! during replay.
 
 use super::{
     available_wal::Known,
@@ -26,25 +26,25 @@ use holdfast_postgres::{
 };
 use std::{collections::BTreeSet, sync::atomic::AtomicBool};
 
-/// Never has a file: servers then look into `pg_wal`.
+/// A `restore_command` that always fails, so that the server falls back to `pg_wal`.
 pub const NO_ARCHIVE: &str = "/bin/false";
-/// Runs of missing segments that are named.
+/// Maximum number of runs of missing segments that a message lists.
 const MISSING_NAMED: usize = 5;
 
-/// What a restored cluster is to recover to, and from what.
+/// The recovery target of a restored cluster, and the archive from which it recovers.
 #[derive(Debug, Clone)]
 pub struct RecoverTo {
-    /// The target.
+    /// The target and the related recovery settings.
     pub recovery: Recovery,
-    /// What is archived of the source.
+    /// The source's archived WAL.
     pub journal: Journal,
 }
 
 impl RecoverTo {
-    /// What the server does in the end.
+    /// The state that the server reaches when recovery ends.
     #[must_use]
     pub fn until(&self) -> Until {
-        // Without a target there is nothing to wait at, but for a standby more WAL.
+        // Without a target there is nowhere to pause or stop. Only a standby waits, for more WAL.
         match (self.recovery.mode, self.recovery.action) {
             (RecoveryMode::Standby, _) => Until::Reading,
             _ if self.recovery.target == RecoveryTarget::Latest => Until::Ready,
@@ -55,59 +55,60 @@ impl RecoverTo {
     }
 }
 
-/// The way to the target, all of it there.
+/// The timeline and WAL that lead from a backup to the recovery target. All required WAL is available.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Way {
-    /// What the server is told.
+    /// The recovery settings for the server.
     pub recovery: Recovery,
-    /// The timeline that leads there.
+    /// The timeline that leads to the target.
     pub timeline: TimelineId,
-    /// The last segment on it.
+    /// The last segment on the path.
     pub reaches: Option<Segment>,
-    /// That one, where not all of it belongs to the way.
+    /// The last segment, if only part of it belongs to the path.
     pub(crate) part: Option<LastPart>,
-    /// Timelines whose histories go into `pg_wal` from the cluster that is replaced.
+    /// Timelines whose history files are copied into `pg_wal` from the replaced cluster.
     pub(crate) histories: Vec<TimelineId>,
-    /// Files of the journal that go into `pg_wal`.
+    /// The journal files that are written to `pg_wal`.
     pub files: Vec<String>,
-    /// Their bytes.
+    /// The total size of those files and of the `taken_over` segments.
     pub bytes: u64,
-    /// What is missing behind where the target surely is, if anything.
+    /// Describes any WAL that is missing after the target.
     pub missing: Option<String>,
-    /// Segments on the way that only the cluster has that is replaced.
+    /// Segments on the path that only the replaced cluster has.
     pub taken_over: SegmentSet,
-    /// Others that only it has, and wanted to archive, or that the way would go on with.
+    /// Unused segments that only the replaced cluster has, and that either were waiting to be archived or come after
+    /// the end of the path.
     pub left_aside: SegmentSet,
-    /// Those of them that go on behind a gap or along a newer timeline, and not from another content than is archived.
+    /// The `left_aside` segments that come after a gap or on a newer timeline, and have not diverged from the archive.
     pub cut_off: SegmentSet,
-    /// Those of them that belong to another past than the archive has, on a timeline that the way has not left.
+    /// The replaced cluster's segments that have diverged from the archive, on a timeline that the path has not left.
     pub(crate) diverged: SegmentSet,
     /// The target is a time, and no later transaction proves that the archive has all earlier ones.
     pub is_open_ended: bool,
-    /// No record that begins behind this position is replayed; none where that is not known.
+    /// No record that begins after this position is replayed. `None` if unknown.
     pub(crate) until: Option<Lsn>,
-    /// Replay must get past the records that begin up to this position; none: past all.
+    /// Replay must get past all records that begin up to this position. `None` means all records.
     pub(crate) needed_until: Option<Lsn>,
     /// Replay includes every commit up to this time, according to a stream.
     pub(crate) complete_at: Option<UnixMillis>,
-    /// Where timelines change on the way.
+    /// The timeline switches on the path.
     pub(crate) switches: Vec<Switch>,
-    /// What the operator should know of it.
+    /// Notes for the operator.
     pub(crate) notes: Vec<Note>,
 }
 
-/// Segments of WAL.
+/// A set of WAL segments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SegmentSet(BTreeSet<Segment>);
 
 impl SegmentSet {
-    /// In words, run by run.
+    /// Formats each run of consecutive segments for display.
     #[must_use]
     pub fn named(&self) -> Vec<String> {
         old_wal::named(&self.0)
     }
 
-    /// Whether there are none.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -118,10 +119,10 @@ impl SegmentSet {
     }
 }
 
-/// Finds the way through what is archived, without restoring anything.
+/// Finds the recovery path through the archive, without restoring anything.
 ///
 /// # Errors
-/// Why the target cannot be reached from that backup.
+/// If the target cannot be reached from this backup.
 pub async fn way(to: &RecoverTo, backup: &Backup) -> Result<Way> {
     let to = to.with_streamed_segments(backup.manifest.wal_segment_size);
     let (reader, backup) = (to.journal.reader().clone(), backup.clone());
@@ -130,7 +131,7 @@ pub async fn way(to: &RecoverTo, backup: &Backup) -> Result<Way> {
         .await
 }
 
-/// Finds the way; on a thread that may wait.
+/// Finds the recovery path through the archive and the replaced cluster's WAL. Blocking.
 pub(crate) fn find(
     opener: &mut BlobOpener,
     backup: &Backup,
@@ -141,23 +142,23 @@ pub(crate) fn find(
     let manifest = &backup.manifest;
     let (target, timeline) = (&to.recovery.target, to.recovery.timeline);
     let journal = &to.journal;
-    let (own, own_part) = own_segments(backup, target, journal);
-    let mut known = Known::of(opener, journal, manifest.wal_segment_size, &own)?;
-    if let Some(part) = own_part {
+    let (in_backup, partial_in_backup) = own_segments(backup, target, journal);
+    let mut known = Known::of(opener, journal, manifest.wal_segment_size, &in_backup)?;
+    if let Some(part) = partial_in_backup {
         known.add_own_part(part, manifest.stop_lsn);
     }
     let mut histories = Vec::new();
-    let mut old = Sorted::default();
+    let mut old_segments = Sorted::default();
     if let Some(old_wal) = &mut old_wal {
-        // A timeline that nobody archived is only followed by those who name it.
+        // An unarchived timeline is followed only if it is requested explicitly.
         if let TargetTimeline::Is(timeline) = timeline
             && !known.histories.contains_key(&timeline)
-            && let Some(found) = old_wal.history(timeline)
+            && let Some(lookup) = old_wal.history(timeline)
         {
-            known.histories.insert(timeline, found.clone());
+            known.histories.insert(timeline, lookup.clone());
             histories.push(timeline);
         }
-        old = old_wal.sort(opener, journal, &known)?;
+        old_segments = old_wal.sort(opener, journal, &known)?;
         for segment in old_wal.follows() {
             known.segments.insert(segment).map_err(PostgresError::Way)?;
         }
@@ -191,25 +192,25 @@ pub(crate) fn find(
     let mut plan = plan_wal(range, archive, target, timeline).map_err(PostgresError::Way)?;
     streamed::adjust(&mut plan, &known, journal, target);
     notes.extend(streamed::tail_note(to));
-    // A promotion must not take the number of a timeline that was given up unarchived: there may be backups of it. A standby would
-    // follow such a history.
+    // A promotion must not reuse the ID of an abandoned, unarchived timeline, because backups of it may exist. Copying
+    // its history file prevents that. A standby gets no such file, because it would follow it.
     if let (Some(old_wal), RecoveryMode::Primary) = (old_wal, to.recovery.mode) {
         let used = old_wal.timelines().into_iter();
         histories.extend(used.filter(|id| *id > plan.timeline && !known.histories.contains_key(id)));
     }
-    let on_way = on_way(&plan, target, &own);
-    let all = on_way.iter().chain(&own);
-    let found = target::find(opener, to, &plan, all, wal, (manifest, cancel))?;
-    let needed = Needed::of(found.end, to, &plan, on_way, &own);
+    let on_path = on_way(&plan, target, &in_backup);
+    let all = on_path.iter().chain(&in_backup);
+    let lookup = target::find(opener, to, &plan, all, wal, (manifest, cancel))?;
+    let needed = Needed::of(lookup.end, to, &plan, on_path, &in_backup);
     let mut files = known.files(&needed.segments, &plan, journal);
     if is_shared {
-        let own = format!("{:08X}", manifest.timeline.get());
-        files.retain(|name| !name.starts_with(&own));
+        let in_backup = format!("{:08X}", manifest.timeline.get());
+        files.retain(|name| !name.starts_with(&in_backup));
     }
-    let follows = |segment: &Segment| old_wal.is_some_and(|old| old.is_followed(*segment));
+    let follows = |segment: &Segment| old_wal.is_some_and(|old_segments| old_segments.is_followed(*segment));
     let taken_over: BTreeSet<Segment> = needed.segments.iter().copied().filter(follows).collect();
-    let missing = check(&plan, to, wal, found)?;
-    if let End::Nowhere(last) = found.end {
+    let missing = check(&plan, to, wal, lookup)?;
+    if let End::Nowhere(last) = lookup.end {
         notes.push(open_end(last));
     }
     if to.recovery.mode == RecoveryMode::Standby && timeline != TargetTimeline::Latest {
@@ -218,41 +219,44 @@ pub(crate) fn find(
             next: "after a failover, set its recovery_target_timeline to the new primary's timeline".into(),
         });
     }
-    let recovery = found
+    let recovery = lookup
         .by_position(&to.recovery, manifest.stop_lsn)
         .unwrap_or_else(|| to.recovery.clone());
     let until = match recovery.target {
-        // A server that waits or stops at its target can be sent on.
+        // A server that pauses or shuts down at its target can later be told to replay further.
         _ if recovery.action != TargetAction::Promote => None,
         RecoveryTarget::Lsn(lsn) if recovery.target != *target => Some(lsn),
-        _ => found.reached,
+        _ => lookup.reached,
     };
-    // A standby went on writing to the last segment of its backup while that was read.
+    // A standby kept writing to the last segment of its backup while that segment was read.
     let ends_with_backup = *target == RecoveryTarget::Immediate
         || needed
             .part
-            .is_some_and(|part| Some(part.segment) == own_part && !wal.has(part.segment));
+            .is_some_and(|part| Some(part.segment) == partial_in_backup && !wal.has(part.segment));
     let switches = known
         .histories
         .get(&plan.timeline)
         .into_iter()
         .flat_map(TimelineHistory::switches);
-    let (left_aside, cut_off) = left((plan.timeline, needed.reaches), &old, &taken_over, |segment| {
-        old_wal.is_some_and(|old| old.is_ready(segment))
-    });
-    let mut diverged = &(&left_aside & &old.diverged) | &old.overwritten;
+    let (left_aside, cut_off) = left(
+        (plan.timeline, needed.reaches),
+        &old_segments,
+        &taken_over,
+        |segment| old_wal.is_some_and(|old_segments| old_segments.is_ready(segment)),
+    );
+    let mut diverged = &(&left_aside & &old_segments.diverged) | &old_segments.overwritten;
     diverged.retain(|segment| segment.timeline() >= plan.timeline);
     Ok(Way {
         recovery: Recovery {
             timeline: told(&plan, manifest.timeline, &recovery, timeline),
             ..recovery
         },
-        is_open_ended: matches!(found.end, End::Nowhere(_)),
+        is_open_ended: matches!(lookup.end, End::Nowhere(_)),
         until,
         needed_until: if ends_with_backup {
             manifest.stop_lsn.checked_sub(1)
         } else {
-            found.reached.or(streamed::last_byte(needed.part, &known))
+            lookup.reached.or(streamed::last_byte(needed.part, &known))
         },
         complete_at: streamed::complete_at(&plan, &known, to),
         switches: switches.filter(|switch| switch.at > manifest.start_lsn).collect(),
@@ -275,6 +279,7 @@ pub(crate) fn find(
     })
 }
 
+/// The note for a time target that no later transaction follows.
 fn open_end(last: Option<jiff::Timestamp>) -> Note {
     Note {
         text: format!(
@@ -287,27 +292,31 @@ fn open_end(last: Option<jiff::Timestamp>) -> Note {
     }
 }
 
-/// What the way does not take of the segments that only the old cluster has: all that matters, and of it what the cluster would
-/// have gone on with but for a gap, or along a timeline that the archive does not know.
+/// Returns the `left_aside` and `cut_off` sets of a `RecoveryPath`. The first holds the replaced cluster's relevant
+/// segments that the path does not use. The second holds those that only a gap, or a timeline unknown to the archive,
+/// keeps off the path.
 fn left(
     (timeline, reaches): (TimelineId, Option<Segment>),
     old: &Sorted,
-    taken: &BTreeSet<Segment>,
+    taken_over: &BTreeSet<Segment>,
     is_ready: impl Fn(Segment) -> bool,
 ) -> (BTreeSet<Segment>, BTreeSet<Segment>) {
-    // Of a newer timeline everything is, wherever it began.
+    // Every segment of a newer timeline is beyond the path, wherever that timeline began.
     let is_beyond = |segment: &Segment| segment.timeline() >= timeline && Some(*segment) > reaches;
-    let is_left = |segment: &Segment| !taken.contains(segment);
+    let is_unused = |segment: &Segment| !taken_over.contains(segment);
     let all = old.follow.union(&old.diverged).chain(&old.apart).copied();
-    let left = all
-        .filter(is_left)
+    let unused = all
+        .filter(is_unused)
         .filter(|segment| is_beyond(segment) || is_ready(*segment));
-    let apart = old.apart.iter().copied();
-    (left.collect(), apart.filter(is_left).filter(is_beyond).collect())
+    let disconnected = old.apart.iter().copied();
+    (
+        unused.collect(),
+        disconnected.filter(is_unused).filter(is_beyond).collect(),
+    )
 }
 
-/// The whole segments that the backup holds itself, and the one that a standby's backup ends in, which is filled as far as that.
-/// It stands for itself only where nothing behind it is wanted, or archived.
+/// Returns the complete segments that the backup contains, and the partial segment in which a standby's backup ends.
+/// The partial one is returned only if no later WAL is wanted or archived.
 fn own_segments(
     backup: &Backup,
     target: &RecoveryTarget,
@@ -315,43 +324,50 @@ fn own_segments(
 ) -> (Vec<Segment>, Option<Segment>) {
     let manifest = &backup.manifest;
     let size = manifest.wal_segment_size;
-    let own = size.segments_between(manifest.timeline, manifest.start_lsn, manifest.stop_lsn);
-    let mut own: Vec<Segment> = own.collect();
+    let segments = size.segments_between(manifest.timeline, manifest.start_lsn, manifest.stop_lsn);
+    let mut segments: Vec<Segment> = segments.collect();
     if !backup.is_of_standby {
-        return (own, None);
+        return (segments, None);
     }
-    let last = own.pop().filter(|last| {
-        let goes_on = |name: &String| {
+    let last = segments.pop().filter(|last| {
+        let continues_backup = |name: &String| {
             matches!(WalFile::parse(name, size), Ok(WalFile::Segment(archived))
                 if archived.number() >= last.number() && archived.timeline() >= last.timeline())
         };
-        *target == RecoveryTarget::Immediate || !journal.files().keys().any(goes_on)
+        *target == RecoveryTarget::Immediate || !journal.files().keys().any(continues_backup)
     });
-    (own, last)
+    (segments, last)
 }
 
 impl Backup {
-    /// Whether a recovery along that timeline may begin with this backup.
+    /// Whether a recovery along this timeline can start from this backup.
     #[must_use]
     pub fn is_on(&self, history: &TimelineHistory) -> bool {
         history.holds_until(self.manifest.timeline, self.manifest.stop_lsn)
     }
 }
 
-/// By number, so that the server follows the very timeline whose WAL was found; its own needs none. A standby goes on to those
-/// that its primary will begin.
-fn told(plan: &WalPlan, own: TimelineId, recovery: &Recovery, aim: TargetTimeline) -> TargetTimeline {
-    if recovery.mode == RecoveryMode::Standby && aim == TargetTimeline::Latest {
+/// The `recovery_target_timeline` for the server. The timeline is given by ID, so that the server follows exactly the
+/// one whose WAL was found. The backup's own timeline needs no ID. A standby keeps `latest`, to follow the timelines
+/// that its primary begins later.
+fn told(
+    plan: &WalPlan,
+    backup_timeline: TimelineId,
+    recovery: &Recovery,
+    requested: TargetTimeline,
+) -> TargetTimeline {
+    if recovery.mode == RecoveryMode::Standby && requested == TargetTimeline::Latest {
         return TargetTimeline::Latest;
     }
-    if plan.timeline == own || recovery.target == RecoveryTarget::Immediate {
+    if plan.timeline == backup_timeline || recovery.target == RecoveryTarget::Immediate {
         TargetTimeline::Current
     } else {
         TargetTimeline::Is(plan.timeline)
     }
 }
 
-/// Refuses what no server could reach. Gives what is missing behind a time that was archived before it.
+/// Refuses a target that no server could reach. If WAL is missing only after the target, returns a description of the
+/// gap.
 fn check(
     plan: &WalPlan,
     to: &RecoverTo,
@@ -361,7 +377,7 @@ fn check(
     let target = &to.recovery.target;
     let missing = || named(&plan.missing, plan);
     match end {
-        // Only who lets the server wait there or stop can send it on, into the gap.
+        // Only a server that pauses or shuts down at the target can later be told to continue into the gap.
         End::In(_) if plan.is_whole() || to.recovery.action == TargetAction::Promote => return Ok(None),
         End::In(_) => return Ok(Some(missing())),
         End::Early => return Err(PostgresError::TooEarly.into()),
@@ -371,7 +387,8 @@ fn check(
         RecoveryTarget::Time(time) => UnixMillis::try_from(time.as_millisecond()).ok(),
         _ => None,
     };
-    // The WAL says nothing of the time after its last segment was written, whenever that arrived.
+    // The WAL proves nothing about the time after its last segment was written, regardless of when that segment was
+    // archived.
     let last = plan.reaches.filter(|_| wanted.is_some());
     let written_at = last.map(|last| wal.written_at(last)).transpose()?.flatten();
     if !plan.is_whole() {
@@ -390,13 +407,14 @@ fn check(
         return Err(PostgresError::NotThatFar { newest }.into());
     }
     match end {
-        // A quiet server: its last segment was closed after the target.
+        // The server was idle: its last segment was closed after the target.
         End::Nowhere(_) if wanted.is_some() && last_before.is_some() => Ok(None),
         End::Nowhere(last) => Err(target::nowhere(target, last).into()),
         _ => Ok(None),
     }
 }
 
+/// Formats runs of missing segments for a message.
 fn named(missing: &[Run], plan: &WalPlan) -> String {
     let size = plan
         .reaches
@@ -422,9 +440,9 @@ fn named(missing: &[Run], plan: &WalPlan) -> String {
     text
 }
 
-/// Segments on the way that the backup does not hold itself, archived or not.
-fn on_way(plan: &WalPlan, target: &RecoveryTarget, own: &[Segment]) -> BTreeSet<Segment> {
-    let own: BTreeSet<Segment> = own.iter().copied().collect();
+/// The segments on the path that the backup does not contain, whether or not they are archived.
+fn on_way(plan: &WalPlan, target: &RecoveryTarget, in_backup: &[Segment]) -> BTreeSet<Segment> {
+    let in_backup: BTreeSet<Segment> = in_backup.iter().copied().collect();
     let size = plan.reaches.map(Segment::size);
     let mut found = BTreeSet::new();
     for Need { any_of, first, last } in &plan.needs {
@@ -434,7 +452,8 @@ fn on_way(plan: &WalPlan, target: &RecoveryTarget, own: &[Segment]) -> BTreeSet<
             last = last.min(reaches.unwrap_or(last));
         }
         if matches!(target, RecoveryTarget::Lsn(_)) {
-            // The record there may end in the next segment, and behind a switch none begins in this one.
+            // The record at the target may end in the next segment. After a WAL switch, no further record begins in
+            // this one.
             last += 1;
         }
         for number in *first..=last {
@@ -445,5 +464,5 @@ fn on_way(plan: &WalPlan, target: &RecoveryTarget, own: &[Segment]) -> BTreeSet<
         }
     }
     found.extend(plan.part.map(|part| part.segment));
-    found.difference(&own).copied().collect()
+    found.difference(&in_backup).copied().collect()
 }

@@ -1,5 +1,7 @@
-//! A server without a target takes the first record that it cannot read for the end of its WAL, and promotes. So where it ended is
-//! compared with the last commit that it was given.
+//! Detects WAL replay that ended too early.
+//!
+//! A server without a recovery target treats the first unreadable record as the end of the WAL, and promotes. So the
+//! position where replay ended is compared with the last commit that the server was given.
 
 use super::wal_tablespaces::{look_through, replayed};
 use crate::{
@@ -9,10 +11,10 @@ use crate::{
 };
 use holdfast_postgres::{Lsn, SegmentSize, WalSurvey};
 
-/// The reason in a timeline's history when replay ran out of WAL; servers do not translate it.
+/// The reason in a timeline history file when replay ran out of WAL. PostgreSQL does not translate it.
 const NO_TARGET: &str = "no recovery target specified";
 
-/// Where the last commit in `pg_wal` begins. To be asked before the server starts, which recycles segments.
+/// The start of the last commit record in `pg_wal`. Call this before starting the server, which recycles segments.
 pub(crate) fn last_commit(dir: &DataDir, size: SegmentSize) -> Result<Option<Lsn>> {
     let wal = dir.wal()?;
     for segment in replayed(wal.names("")?, size).into_iter().rev() {
@@ -27,7 +29,7 @@ pub(crate) fn last_commit(dir: &DataDir, size: SegmentSize) -> Result<Option<Lsn
     Ok(None)
 }
 
-/// Fails if a server ran out of WAL before that commit.
+/// Fails if the server ran out of WAL before `last_commit`.
 pub(crate) fn check(started: Started, last_commit: Option<Lsn>) -> Result<Started> {
     match last_commit {
         Some(commit) if started.reason.as_deref() == Some(NO_TARGET) && started.lsn <= commit => {

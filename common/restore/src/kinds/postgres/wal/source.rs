@@ -1,4 +1,5 @@
-//! Reads a segment wherever it is: in the archive, whole or partial, or only in the cluster that is replaced.
+//! Reads a WAL segment from the archive, where it may be complete or partial, or from the cluster that is being
+//! replaced.
 
 use super::old_wal::OldWal;
 use crate::{BlobOpener, RestoreError, Result, read::journal::Journal};
@@ -6,7 +7,7 @@ use holdfast_core::UnixMillis;
 use holdfast_postgres::{Segment, WalFile};
 use std::io::{self, Write};
 
-/// All WAL that a recovery can use, but for the backup's own.
+/// All WAL that a recovery can use, except the backup's own.
 #[derive(Clone, Copy)]
 pub(crate) struct WalSource<'w> {
     pub(crate) journal: &'w Journal,
@@ -25,12 +26,12 @@ impl WalSource<'_> {
             .find(|name| self.journal.files().contains_key(name))
     }
 
-    /// Whether the segment is there, perhaps as `.partial`.
+    /// Whether the segment is available, possibly as `.partial`.
     pub(super) fn has(&self, segment: Segment) -> bool {
         self.local(segment).is_some() || self.archived(segment).is_some()
     }
 
-    /// When it was archived; of a local one, when it was written to last.
+    /// When the segment was archived or, for a local segment, last modified.
     pub(super) fn closed_at(&self, segment: Segment) -> Option<UnixMillis> {
         match self.local(segment) {
             Some(old) => old.written_at(&[segment].into()).ok()?,
@@ -38,13 +39,13 @@ impl WalSource<'_> {
         }
     }
 
-    /// When it was written to last: after a backlog, long before it was archived.
+    /// When the segment was last written to. After an archiving backlog, that is long before it was archived.
     pub(super) fn written_at(&self, segment: Segment) -> Result<Option<UnixMillis>> {
         let written_at = match (self.local(segment), self.archived(segment)) {
             (None, Some(name)) => self.journal.written_at(&name)?,
             _ => self.closed_at(segment),
         };
-        // Heartbeats show that nothing was written after it.
+        // Stream heartbeats can prove that nothing was written after this segment until a later time.
         let is_unfinished = self
             .journal
             .streamed_file(&WalFile::Partial(segment).to_string())
@@ -53,7 +54,7 @@ impl WalSource<'_> {
         Ok(written_at.max(idle_until.filter(|_| !is_unfinished || self.local(segment).is_some())))
     }
 
-    /// Writes its content; nothing if it is not there.
+    /// Writes the segment's content to `out`. Writes nothing if the segment is unavailable.
     pub(super) fn write(
         &self,
         opener: &mut BlobOpener,

@@ -6,7 +6,8 @@ use holdfast_core::UnixMillis;
 use holdfast_postgres::{Lsn, Segment, SegmentSize, TimelineId, WalFile, WalSurvey};
 use std::{collections::BTreeSet, path::PathBuf};
 
-/// The most segments of a timeline that are searched for a commit. An earlier one is assumed to contain one.
+/// Maximum number of a timeline's segments that are searched for a commit. The segment before them is assumed to
+/// contain one.
 const SEARCHED_MAX: usize = 32;
 
 /// How much WAL a standby has.
@@ -22,7 +23,7 @@ pub struct StandbyPosition {
     pub replayed_until: UnixMillis,
 }
 
-/// What the archive has that a standby lacks.
+/// The archived WAL that a standby lacks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StandbyGap {
     /// The time of the last archived commit that the standby has not received.
@@ -33,7 +34,7 @@ pub struct StandbyGap {
     pub clock_lead: u64,
 }
 
-/// Reads only the segments that the standby may lack.
+/// Compares a standby with the archive, reading only the segments that the standby may lack.
 ///
 /// # Errors
 /// If the standby's `pg_wal` or the archive cannot be read.
@@ -50,17 +51,17 @@ fn compare(opener: &mut BlobOpener, journal: &Journal, standby: &StandbyPosition
     let local = Files::of(names.iter(), standby.segment_size);
     let archived = Files::of(journal.files().keys(), standby.segment_size);
     // The control file names a new timeline only after the next restartpoint.
-    let own = local.timelines().pop_last().unwrap_or(TimelineId::FIRST);
+    let current = local.timelines().pop_last().unwrap_or(TimelineId::FIRST);
     // PostgreSQL takes the first number for which it finds no history file.
-    let next = (own.get()..u32::MAX)
+    let next = (current.get()..u32::MAX)
         .filter_map(|number| TimelineId::new(number + 1))
         .find(|timeline| !local.histories.contains(timeline));
     let wal = WalSource {
         journal,
         old_wal: None,
     };
-    let mut missing_until = last_commit(opener, wal, &archived, own, standby.received)?;
-    for later in archived.timelines().into_iter().filter(|other| *other > own) {
+    let mut missing_until = last_commit(opener, wal, &archived, current, standby.received)?;
+    for later in archived.timelines().into_iter().filter(|other| *other > current) {
         let last = last_commit(opener, wal, &archived, later, Lsn::ZERO)?;
         missing_until = missing_until.max(last.filter(|at| *at > standby.replayed_until));
     }

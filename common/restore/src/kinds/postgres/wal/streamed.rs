@@ -1,4 +1,5 @@
-//! Fits streamed WAL into the plan of a recovery: how far it leads, and what is missing before its end.
+//! Accounts for streamed WAL in a `WalPlan`: how far replay can go, and which WAL is missing before the end of the
+//! stream.
 
 use super::available_wal::Known;
 use crate::{
@@ -48,7 +49,8 @@ pub(super) fn adjust(plan: &mut WalPlan, known: &Known, journal: &Journal, targe
     }
 }
 
-/// The last byte of a way that ends in streamed data. The record there may be incomplete, which is not damage.
+/// The last byte of a recovery path that ends in streamed data. The record there may be incomplete, which is not
+/// damage.
 pub(super) fn last_byte(part: Option<LastPart>, known: &Known) -> Option<Lsn> {
     known.streamed_to(part?.segment)?.checked_sub(1)
 }
@@ -69,7 +71,8 @@ pub(super) fn tail_note(to: &RecoverTo) -> Option<Note> {
     })
 }
 
-/// Refuses to present an older state as the latest one because a tail is damaged. A standby gets the rest from its primary.
+/// Refuses a recovery to the latest state if the stream tail is damaged, because an older state would pass for the
+/// latest. A standby is exempt, as it gets the rest from its primary.
 pub(super) fn refuse_damaged_tail(to: &RecoverTo) -> Result<(), PostgresError> {
     match &to.journal.tail().state {
         TailState::Damaged(reason)
@@ -81,7 +84,7 @@ pub(super) fn refuse_damaged_tail(to: &RecoverTo) -> Result<(), PostgresError> {
     }
 }
 
-/// Where the WAL on the way is known to end.
+/// The known end of the WAL on the recovery path.
 fn end(plan: &WalPlan, known: &Known) -> Option<Lsn> {
     match plan.part {
         Some(LastPart { segment, until: None }) if !known.has(segment) => {

@@ -1,5 +1,5 @@
-//! Where on the way a recovery ends, found before it begins: what lies behind is not needed, and a target that is not there is
-//! refused before anything is written.
+//! Locates the recovery target in the WAL before the restore begins. Later WAL can then be omitted, and an unreachable
+//! target is refused before anything is written.
 
 use super::source::WalSource;
 use crate::{
@@ -16,26 +16,26 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-/// What is known of it.
+/// Where the recovery target is in the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// It is in the segment with that number, at the latest.
+    /// At the latest in the segment with this number.
     In(u64),
-    /// It comes before the end of the backup, where no server can stop.
+    /// Before the end of the backup, where a server cannot stop.
     Early,
-    /// On the way there is none; the last transaction that ended did so then.
+    /// Not on the recovery path. Holds the time at which the last transaction ended.
     Nowhere(Option<jiff::Timestamp>),
-    /// Only the server can tell.
+    /// Only the server can determine it.
     Unknown,
 }
 
-/// What the search found.
+/// The result of searching for the target.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Lookup {
     pub(super) end: End,
-    /// The record that meets the target.
+    /// The position of the record that satisfies the target.
     pub(super) reached: Option<Lsn>,
-    /// The last end of a transaction before the target; zero if there is none since the backup, none if that is not known.
+    /// Where the last transaction before the target ended. Zero if none has ended since the backup; `None` if unknown.
     pub(super) last_before: Option<Lsn>,
 }
 
@@ -50,7 +50,8 @@ impl From<End> for Lookup {
 }
 
 impl Lookup {
-    /// The same recovery by position, where the server would otherwise replay part of the first transaction that is not wanted.
+    /// Converts the target to an LSN in the cases where the server would otherwise replay part of the first unwanted
+    /// transaction.
     pub(super) fn by_position(&self, recovery: &Recovery, end_of_backup: Lsn) -> Option<Recovery> {
         let stops_before = match recovery.target {
             RecoveryTarget::Time(_) => true,
@@ -66,24 +67,24 @@ impl Lookup {
     }
 }
 
-/// Looks for it in the WAL on the way, the backup's own included; on a thread that may wait.
+/// Searches the WAL on the recovery path, including the backup's own, for the target. Blocking.
 ///
 /// # Errors
-/// Those of reading the archive and the files.
+/// If the archive or the files cannot be read.
 pub(super) fn find<'s>(
     opener: &mut BlobOpener,
     to: &RecoverTo,
     plan: &WalPlan,
-    way: impl Iterator<Item = &'s Segment>,
+    candidates: impl Iterator<Item = &'s Segment>,
     wal: WalSource<'_>,
     (manifest, cancel): (&Manifest, &AtomicBool),
 ) -> Result<Lookup> {
-    let is_looked_for = matches!(
+    let is_searchable = matches!(
         to.recovery.target,
         RecoveryTarget::Time(_) | RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) | RecoveryTarget::Lsn(_)
     );
-    // A standby goes on to what its primary has.
-    if !is_looked_for || to.recovery.mode == RecoveryMode::Standby {
+    // A standby continues with WAL from its primary.
+    if !is_searchable || to.recovery.mode == RecoveryMode::Standby {
         return Ok(End::Unknown.into());
     }
     if let RecoveryTarget::Time(time) = to.recovery.target
@@ -91,28 +92,28 @@ pub(super) fn find<'s>(
     {
         return Ok(End::Early.into());
     }
-    let mut looking = Looking {
+    let mut searcher = Looking {
         opener,
         to,
         wal,
         manifest,
         cancel,
     };
-    // Of the last segment not all may be replayed: what is not found before is the server's to find.
+    // Only part of the last segment may be replayed. If the target is not found before it, the server must find it.
     let part = plan
         .part
         .filter(|part| part.until.is_some() || !wal.has(part.segment));
     let part = part.map(|part| part.segment);
-    let way = way.copied().filter(|segment| Some(*segment) != part);
-    // A position may be met in a segment behind it, which need not be there.
-    let may_lack = match to.recovery.target {
+    let candidates = candidates.copied().filter(|segment| Some(*segment) != part);
+    // An LSN target may be reached in a later segment, which need not exist.
+    let first_optional = match to.recovery.target {
         RecoveryTarget::Lsn(lsn) => manifest.wal_segment_size.number_at(lsn).saturating_add(1),
         _ => u64::MAX,
     };
-    let way = way.filter(|segment| segment.number() < may_lack || wal.has(*segment));
-    let (path, is_whole) = path(way, |segment| wal.has(segment));
-    let mut found = looking.along(&path)?;
-    // What the backup holds itself is replayed in any case.
+    let candidates = candidates.filter(|segment| segment.number() < first_optional || wal.has(*segment));
+    let (path, is_complete) = path(candidates, |segment| wal.has(segment));
+    let mut found = searcher.along(&path)?;
+    // The backup's own WAL is always replayed.
     let is_from_backup = path
         .first()
         .is_some_and(|first| first.start() <= manifest.stop_lsn);
@@ -122,21 +123,24 @@ pub(super) fn find<'s>(
         found.last_before.get_or_insert(Lsn::ZERO);
     }
     Ok(match found.end {
-        End::Nowhere(_) if part.is_some() || !(is_whole || found.last_before.is_some() && is_time) => {
+        End::Nowhere(_) if part.is_some() || !(is_complete || found.last_before.is_some() && is_time) => {
             End::Unknown.into()
         }
         _ => found,
     })
 }
 
-/// The segments that a server reads, one of each number; without those before one that is not there as a whole, and whether there
-/// is none such.
-fn path(way: impl Iterator<Item = Segment>, is_there: impl Fn(Segment) -> bool) -> (Vec<Segment>, bool) {
+/// Selects the segments that a server reads, one per number, and drops everything up to the last unavailable one. Also
+/// returns whether all were available.
+fn path(
+    candidates: impl Iterator<Item = Segment>,
+    is_available: impl Fn(Segment) -> bool,
+) -> (Vec<Segment>, bool) {
     let mut found: BTreeMap<u64, Option<Segment>> = BTreeMap::new();
-    for segment in way {
+    for segment in candidates {
         let best = found.entry(segment.number()).or_default();
-        // Servers take that of the newest timeline.
-        *best = (*best).max(Some(segment).filter(|segment| is_there(*segment)));
+        // The server prefers the newest timeline.
+        *best = (*best).max(Some(segment).filter(|segment| is_available(*segment)));
     }
     let len = found.len();
     let mut path: Vec<Segment> = found
@@ -145,8 +149,8 @@ fn path(way: impl Iterator<Item = Segment>, is_there: impl Fn(Segment) -> bool) 
         .map_while(std::convert::identity)
         .collect();
     path.reverse();
-    let is_whole = path.len() == len;
-    (path, is_whole)
+    let is_complete = path.len() == len;
+    (path, is_complete)
 }
 
 struct Looking<'l> {
@@ -158,9 +162,10 @@ struct Looking<'l> {
 }
 
 impl Looking<'_> {
+    /// Searches a path, skipping the segments that must precede the target unless they are needed for `last_before`.
     fn along(&mut self, path: &[Segment]) -> Result<Lookup> {
         let size = self.manifest.wal_segment_size;
-        // What was kept before a time was written before it, as far as clocks agree.
+        // A segment that was archived before the target time was also written before it, as far as the clocks agree.
         let begin = match self.to.recovery.target {
             RecoveryTarget::Lsn(lsn) => {
                 let is_later = |segment: &Segment| segment.number() >= size.number_at(lsn);
@@ -169,19 +174,20 @@ impl Looking<'_> {
             }
             RecoveryTarget::Time(time) => {
                 let time = UnixMillis::try_from(time.as_millisecond()).unwrap_or_default();
-                let is_later = |segment: &Segment| self.wal.closed_at(*segment).is_none_or(|at| at >= time);
+                let is_later =
+                    |segment: &Segment| self.wal.closed_at(*segment).is_none_or(|index| index >= time);
                 path.iter().position(is_later).unwrap_or(path.len())
             }
             _ => 0,
         };
         let mut found = self.through(&path[begin..])?;
-        // Back to a segment in which a transaction ended before the target.
-        for at in (0..begin).rev() {
+        // Search backwards for a segment in which a transaction ended before the target.
+        for index in (0..begin).rev() {
             if found.last_before.is_some() || matches!(found.end, End::Early | End::Unknown) {
                 break;
             }
-            // With the one after it, in which a record may end.
-            let earlier = self.through(&path[at..path.len().min(at + 2)])?;
+            // Include the next segment, in which a record may end.
+            let earlier = self.through(&path[index..path.len().min(index + 2)])?;
             match (earlier.end, found.end) {
                 (End::Nowhere(_), End::In(_)) => found.last_before = earlier.last_before,
                 _ => found = earlier,
@@ -190,6 +196,7 @@ impl Looking<'_> {
         Ok(found)
     }
 
+    /// Scans all of these segments in order, until the target is found.
     fn through(&mut self, path: &[Segment]) -> Result<Lookup> {
         let recovery = &self.to.recovery;
         let Some(first) = path.first() else {
@@ -228,37 +235,37 @@ impl Looking<'_> {
     }
 }
 
-/// What of the way a server needs.
+/// The part of the recovery path that the server needs.
 pub(super) struct Needed {
-    /// Segments that the backup does not hold itself, archived or not.
+    /// The segments that the backup does not contain, whether or not they are archived.
     pub(super) segments: BTreeSet<Segment>,
-    /// The last one, where not all of it belongs to the way.
+    /// The last segment, if only part of it belongs to the path.
     pub(super) part: Option<LastPart>,
-    /// The last one of all.
+    /// The last segment, including the backup's own.
     pub(super) reaches: Option<Segment>,
 }
 
 impl Needed {
-    /// Of the way's segments, and those that the backup holds itself.
+    /// Trims the path to the target. `in_backup` lists the segments that the backup contains.
     pub(super) fn of(
         end: End,
         to: &RecoverTo,
         plan: &WalPlan,
-        mut on_way: BTreeSet<Segment>,
-        own: &[Segment],
+        mut on_path: BTreeSet<Segment>,
+        in_backup: &[Segment],
     ) -> Self {
-        // Who lets it wait there or stop may send it on to a later target.
+        // A server that pauses or shuts down at the target may be given a later one, so it keeps all segments.
         let End::In(last) = end else {
-            return Self::all(plan, on_way);
+            return Self::all(plan, on_path);
         };
         if to.recovery.action != TargetAction::Promote {
-            return Self::all(plan, on_way);
+            return Self::all(plan, on_path);
         }
-        on_way.retain(|segment| segment.number() <= last);
+        on_path.retain(|segment| segment.number() <= last);
         Self {
             part: plan.part.filter(|part| part.segment.number() <= last),
-            reaches: on_way.iter().chain(own).max().copied(),
-            segments: on_way,
+            reaches: on_path.iter().chain(in_backup).max().copied(),
+            segments: on_path,
         }
     }
 
@@ -271,7 +278,7 @@ impl Needed {
     }
 }
 
-/// What a target is called that is nowhere.
+/// The error for a target that is not on the recovery path.
 pub(super) fn nowhere(target: &RecoveryTarget, last: Option<jiff::Timestamp>) -> PostgresError {
     let what = match target {
         RecoveryTarget::Xid(xid) => format!("the end of transaction {xid}"),

@@ -1,4 +1,5 @@
-//! Gathers what the archive says of each timeline, for [`live_timeline`] to choose the one that a recovery follows.
+//! Collects what the archive records about each timeline, so that [`live_timeline`] can choose the one that a recovery
+//! follows.
 
 use super::{available_wal::Known, source::WalSource};
 use crate::{
@@ -13,14 +14,15 @@ use holdfast_postgres::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Segments at the end of a timeline that are searched for its last commit. The one before them is taken to have one.
+/// Maximum number of segments at the end of a timeline that are searched for its last commit. The segment before them
+/// is assumed to contain one.
 const SEARCHED_MAX: usize = 32;
 
-/// The history of the timeline that a recovery follows, if the backup is the newest before its target; none where that is the
-/// backup's own timeline, or its history is not archived.
+/// The history of the timeline that a recovery follows, assuming that `backup` is the newest one before the target.
+/// `None` if that is the backup's own timeline, or if its history is not archived.
 ///
 /// # Errors
-/// `Conflict` when two timelines ran side by side; those of reading the archive.
+/// `Conflict` if two timelines were active concurrently; errors from reading the archive.
 pub async fn followed(to: &RecoverTo, backup: &Backup) -> Result<Option<TimelineHistory>> {
     let to = to.with_streamed_segments(backup.manifest.wal_segment_size);
     let (reader, backup) = (to.journal.reader().clone(), backup.clone());
@@ -41,7 +43,7 @@ pub async fn followed(to: &RecoverTo, backup: &Backup) -> Result<Option<Timeline
     reader.blocking(find).await
 }
 
-/// The timeline that was alive at the target, and notes on those that ran beside it.
+/// Returns the timeline that was active at the target, and notes about concurrent timelines.
 pub(super) fn choose(
     opener: &mut BlobOpener,
     wal: WalSource<'_>,
@@ -50,54 +52,54 @@ pub(super) fn choose(
     target: &RecoveryTarget,
 ) -> Result<(TimelineId, Vec<Note>)> {
     let manifest = &backup.manifest;
-    let traces = traces(wal, backup);
-    let timelines: Vec<KnownTimeline> = traces
+    let timeline_files = traces(wal, backup);
+    let timelines: Vec<KnownTimeline> = timeline_files
         .iter()
-        .map(|(id, trace)| KnownTimeline {
+        .map(|(id, files)| KnownTimeline {
             history: known
                 .histories
                 .get(id)
                 .cloned()
                 .unwrap_or(TimelineHistory::root(*id)),
-            last_archived_at: trace.last_at,
+            last_archived_at: files.last_at,
             backup_at: (*id == manifest.timeline).then_some(manifest.started_at_ms),
         })
         .collect();
-    let mut probe = Probe {
+    let mut commits = Probe {
         opener,
         wal,
         known,
-        traces: &traces,
+        traces: &timeline_files,
         last_commits: BTreeMap::new(),
         failure: None,
     };
-    let outcome = match live_timeline(&timelines, target, &mut probe) {
+    let outcome = match live_timeline(&timelines, target, &mut commits) {
         Ok(None) => Ok((manifest.timeline, Vec::new())),
         Ok(Some(live)) => {
             let id = live.history.timeline();
             let notes = live.passed_over.iter().map(|other| Note {
                 text: format!(
                     "this recovery follows timeline {id}, so it omits the commits that only timeline {other} has{}",
-                    probe.last_commit(*other).map_or_else(String::new, |last| format!("; the last one is from {}", time(last.at)))
+                    commits.last_commit(*other).map_or_else(String::new, |last| format!("; the last one is from {}", time(last.at)))
                 ),
                 next: format!("to recover that timeline instead, use --timeline {other}"),
             });
             Ok((id, notes.collect()))
         }
         Err(RivalTimelines { older, younger }) => {
-            let fork = probe.fork(younger);
+            let fork = commits.fork(younger);
             Err(PostgresError::SideBySide {
-                since: time(probe.began_at(younger)),
-                older: probe.describe(older, fork),
-                younger: probe.describe(younger, fork),
+                since: time(commits.began_at(younger)),
+                older: commits.describe(older, fork),
+                younger: commits.describe(younger, fork),
             }
             .into())
         }
     };
-    probe.failure.map_or(outcome, Err)
+    commits.failure.map_or(outcome, Err)
 }
 
-/// What there is of one timeline, and when the first and the last of it came.
+/// The segments of one timeline, and when its first and last files arrived.
 struct Trace {
     segments: BTreeSet<Segment>,
     first_at: UnixMillis,
@@ -106,15 +108,15 @@ struct Trace {
 
 fn traces(wal: WalSource<'_>, backup: &Backup) -> BTreeMap<TimelineId, Trace> {
     let manifest = &backup.manifest;
-    let mut traces = BTreeMap::new();
+    let mut by_timeline = BTreeMap::new();
     let mut add = |timeline, segment: Option<Segment>, at: UnixMillis| {
-        let trace = traces.entry(timeline).or_insert(Trace {
+        let files = by_timeline.entry(timeline).or_insert(Trace {
             segments: BTreeSet::new(),
             first_at: at,
             last_at: at,
         });
-        trace.segments.extend(segment);
-        (trace.first_at, trace.last_at) = (trace.first_at.min(at), trace.last_at.max(at));
+        files.segments.extend(segment);
+        (files.first_at, files.last_at) = (files.first_at.min(at), files.last_at.max(at));
     };
     add(manifest.timeline, None, manifest.started_at_ms);
     for (name, file) in wal.journal.files() {
@@ -133,7 +135,7 @@ fn traces(wal: WalSource<'_>, backup: &Backup) -> BTreeMap<TimelineId, Trace> {
             wal.closed_at(segment).unwrap_or(UnixMillis::MAX),
         );
     }
-    traces
+    by_timeline
 }
 
 /// Reads the times of commits from the WAL.
@@ -143,12 +145,12 @@ struct Probe<'p> {
     known: &'p Known,
     traces: &'p BTreeMap<TimelineId, Trace>,
     last_commits: BTreeMap<TimelineId, Option<Commit>>,
-    /// Once set, answers are worthless.
+    /// The first read error. Once it is set, all results are invalid.
     failure: Option<RestoreError>,
 }
 
 impl Probe<'_> {
-    /// Where a timeline left its parent.
+    /// The position at which a timeline branched from its parent.
     fn fork(&self, timeline: TimelineId) -> Lsn {
         let branch = self
             .known
@@ -158,7 +160,7 @@ impl Probe<'_> {
         branch.map_or(Lsn::ZERO, |branch| branch.left_at)
     }
 
-    /// The first and last commit of a segment's own timeline, in it and in `next`.
+    /// The first and last commit of the segment's own timeline, in `segment` and `next`.
     fn commits(&mut self, segment: Segment, next: Option<Segment>) -> Option<(Commit, Commit)> {
         let mut survey = WalSurvey::replayed_from(self.fork(segment.timeline()));
         for segment in [segment].into_iter().chain(next) {
@@ -174,7 +176,7 @@ impl Probe<'_> {
         survey.commits()
     }
 
-    /// The latest commit that a segment can have.
+    /// The latest commit that a segment could contain.
     fn assumed(&self, segment: Segment) -> Option<Commit> {
         Some(Commit {
             lsn: segment.end()?.checked_sub(1)?,
@@ -182,17 +184,15 @@ impl Probe<'_> {
         })
     }
 
-    /// A timeline in words, with its WAL behind a position.
+    /// Describes a timeline for a message, with the amount of its WAL after `from`.
     fn describe(&mut self, timeline: TimelineId, from: Lsn) -> String {
         let segments = self
             .traces
             .get(&timeline)
             .into_iter()
-            .flat_map(|trace| &trace.segments);
-        let behind = segments.filter(|segment| segment.end() > Some(from));
-        let mib: u64 = behind
-            .map(|segment| u64::from(segment.size().bytes() >> 20))
-            .sum();
+            .flat_map(|files| &files.segments);
+        let later = segments.filter(|segment| segment.end() > Some(from));
+        let mib: u64 = later.map(|segment| u64::from(segment.size().bytes() >> 20)).sum();
         match self.last_commit(timeline) {
             Some(last) => format!(
                 "timeline {timeline} ({mib} MiB of WAL, last commit at {})",
@@ -205,15 +205,15 @@ impl Probe<'_> {
 
 impl TimelineActivity for Probe<'_> {
     fn began_at(&mut self, timeline: TimelineId) -> UnixMillis {
-        let Some(trace) = self.traces.get(&timeline) else {
+        let Some(files) = self.traces.get(&timeline) else {
             return 0;
         };
-        // A restored server archives only from when somebody turns that on.
-        let commits = trace
+        // A restored server archives only once archiving is enabled again, so its first commit may be earlier.
+        let commits = files
             .segments
             .first()
             .and_then(|first| self.commits(*first, None));
-        // Its history was written at the promotion, perhaps long before the first commit.
+        // The history file was written at the promotion, possibly long before the first commit.
         let promoted = self
             .wal
             .journal
@@ -223,7 +223,7 @@ impl TimelineActivity for Probe<'_> {
             .map(|(first, _)| first.at)
             .into_iter()
             .chain(promoted)
-            .fold(trace.first_at, UnixMillis::min)
+            .fold(files.first_at, UnixMillis::min)
     }
 
     fn last_commit(&mut self, timeline: TimelineId) -> Option<Commit> {
@@ -231,7 +231,7 @@ impl TimelineActivity for Probe<'_> {
             return *known;
         }
         let mut segments = self.traces.get(&timeline)?.segments.iter().rev();
-        // With the next segment, in which a record may end.
+        // Include the next segment, in which a record may end.
         let found = segments
             .by_ref()
             .take(SEARCHED_MAX)

@@ -1,5 +1,7 @@
-//! Tablespaces that the WAL of a restored cluster makes: a server that replays it makes them where its origin has them, which
-//! on the origin's host is the origin's own directory.
+//! Checks and prepares the locations of tablespaces that are created during WAL replay.
+//!
+//! The restored server creates such a tablespace at the path that the original server used. On the original host, that
+//! is the original server's own directory.
 
 use crate::{
     AllowedTargets, RestoreError, Result,
@@ -25,23 +27,23 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Read at a time.
+/// Size of the read buffer, in bytes.
 const READ: usize = 1 << 20;
 
-/// The segments among these names that a server reads, in its order: of each number that of the newest timeline.
+/// Selects the segments that a server would replay, in replay order. For each segment number, the newest timeline wins.
 pub(super) fn replayed(names: impl IntoIterator<Item = String>, size: SegmentSize) -> Vec<Segment> {
     let mut newest = BTreeMap::new();
     for segment in names
         .into_iter()
         .filter_map(|name| Segment::parse(&name, size).ok())
     {
-        let known = newest.entry(segment.number()).or_insert(segment);
-        *known = segment.max(*known);
+        let best = newest.entry(segment.number()).or_insert(segment);
+        *best = segment.max(*best);
     }
     newest.into_values().collect()
 }
 
-/// Reads a segment as far as it has WAL.
+/// Feeds a segment file to `survey` until the valid WAL in it ends.
 pub(super) fn look_through(survey: &mut WalSurvey, segment: Segment, file: io::Result<File>) -> Result<()> {
     survey.begin(segment);
     let read = file.and_then(|file| {
@@ -59,95 +61,99 @@ pub(super) fn look_through(survey: &mut WalSurvey, segment: Segment, file: io::R
     })
 }
 
-/// Those that lie outside of the data directory, or whose place cannot be read.
+/// The tablespaces in the survey that are outside the data directory, or whose location is unreadable.
 pub(crate) fn outside(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespace> {
-    survey
-        .tablespaces()
-        .iter()
-        .filter(|made| made.location.as_ref().is_none_or(|location| !location.is_empty()))
+    survey.tablespaces().iter().filter(|tablespace| {
+        tablespace
+            .location
+            .as_ref()
+            .is_none_or(|location| !location.is_empty())
+    })
 }
 
-/// The locations of tablespaces that are younger than the backup.
+/// The locations of tablespaces that were created after the backup began.
 pub(crate) struct YoungTablespaces<'y> {
-    /// With each, whether the cluster that is replaced has its files there.
+    /// Each location, and whether it holds files of the cluster that is being replaced.
     locations: Vec<(PathBuf, bool)>,
     allowed: Option<&'y AllowedTargets>,
 }
 
 impl<'y> YoungTablespaces<'y> {
-    /// Refuses WAL that makes a tablespace where something lies that is not this cluster's, or where none may be.
+    /// Refuses WAL that creates a tablespace in a directory that holds unrelated files or is not an allowed target.
     pub(crate) fn check(plan: &Plan, survey: &WalSurvey, request: &'y Request) -> Result<Self> {
         let allowed = request.allowed.as_ref();
-        let path_of = |made: &MadeTablespace| Some(PathBuf::from(OsStr::from_bytes(made.location.as_ref()?)));
+        let path_of =
+            |created: &MadeTablespace| Some(PathBuf::from(OsStr::from_bytes(created.location.as_ref()?)));
         let data = target_dir::look(&plan.dir, allowed)?;
-        // A tablespace that was dropped and made again has another number at the same location.
+        // A tablespace that was dropped and recreated has a different OID at the same location.
         let linked: Vec<PathBuf> = outside(survey)
-            .filter_map(|made| inspect::link(data.as_ref()?.as_fd(), made.oid))
+            .filter_map(|created| inspect::link(data.as_ref()?.as_fd(), created.oid))
             .collect();
         let mut locations = Vec::new();
-        for made in outside(survey).filter(|_| request.guards_tablespaces) {
-            let oid = made.oid;
-            let taken = |place: &Path| PostgresError::MakesTablespace {
+        for created in outside(survey).filter(|_| request.guards_tablespaces) {
+            let oid = created.oid;
+            let conflict = |location: &Path| PostgresError::MakesTablespace {
                 oid,
-                place: place.display().to_string(),
+                place: location.display().to_string(),
                 dir: plan.dir.display().to_string(),
             };
-            let place = path_of(made).filter(|place| place.is_absolute());
-            let place = place.ok_or_else(|| taken(Path::new("an unreadable location")))?;
+            let location = path_of(created).filter(|location| location.is_absolute());
+            let location = location.ok_or_else(|| conflict(Path::new("an unreadable location")))?;
             if let Some(allowed) = allowed {
                 confine::place(
                     allowed,
                     &format!("tablespace {oid}, which is created during WAL replay,"),
-                    &place,
+                    &location,
                 )?;
             }
-            // Made while the backup began: it is in both, and replayed over what was restored.
+            // A tablespace created at the start of the backup is in both the backup and the WAL. Replay runs over the
+            // restored files.
             if plan
                 .tablespaces
                 .iter()
-                .any(|target| target.dir == place && !target.moved)
+                .any(|target| target.dir == location && !target.moved)
             {
                 continue;
             }
-            let is_ours = linked.contains(&place);
-            let is_free = plan.tablespaces.iter().all(|target| target.dir != place)
-                && target_dir::look(&place, allowed)?
+            let is_replaced = linked.contains(&location);
+            let is_free = plan.tablespaces.iter().all(|target| target.dir != location)
+                && target_dir::look(&location, allowed)?
                     .is_none_or(|dir| files::is_empty_but(dir.as_fd(), b"").unwrap_or(false));
-            if !is_ours && !is_free {
-                return Err(taken(&place).into());
+            if !is_replaced && !is_free {
+                return Err(conflict(&location).into());
             }
-            locations.push((place, is_ours));
+            locations.push((location, is_replaced));
         }
         Ok(Self { locations, allowed })
     }
 
-    /// Removes what the replaced cluster has there, in the directory of its version: replay makes all of it anew.
+    /// Removes the replaced cluster's `version_dir` from each location. Replay recreates its contents.
     pub(crate) fn clear(&self, version_dir: &str) -> Result<()> {
-        for (place, _) in self.locations.iter().filter(|(_, is_ours)| *is_ours) {
-            let dir = locked_data_dir::make(place, self.allowed)?;
-            // By the handle, whatever becomes of the path. No link below it is followed.
+        for (location, _) in self.locations.iter().filter(|(_, is_replaced)| *is_replaced) {
+            let dir = locked_data_dir::make(location, self.allowed)?;
+            // Go through the open handle, in case the path is swapped. Symlinks below it are not followed.
             match fs::remove_dir_all(format!("/proc/self/fd/{}/{version_dir}", dir.as_raw_fd())) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
                     return Err(RestoreError::Io {
                         doing: "empty",
-                        what: place.display().to_string(),
+                        what: location.display().to_string(),
                         source,
                     });
                 }
-                _ => rustix::fs::fsync(&dir).map_err(failed("sync", place.as_os_str().as_bytes()))?,
+                _ => rustix::fs::fsync(&dir).map_err(failed("sync", location.as_os_str().as_bytes()))?,
             }
         }
         Ok(())
     }
 
-    /// Makes the directories, which servers expect to find.
+    /// Creates the directories, which the server expects to exist.
     pub(crate) fn make(&self, owner: Owner) -> Result<()> {
-        for (place, _) in &self.locations {
-            let dir = locked_data_dir::make(place, self.allowed)?;
-            let given = owner
+        for (location, _) in &self.locations {
+            let dir = locked_data_dir::make(location, self.allowed)?;
+            let result = owner
                 .give(dir.as_fd(), owner.dir_mode())
                 .and_then(|()| rustix::fs::fsync(&dir));
-            given.map_err(failed("set the owner of", place.as_os_str().as_bytes()))?;
+            result.map_err(failed("set the owner of", location.as_os_str().as_bytes()))?;
         }
         Ok(())
     }

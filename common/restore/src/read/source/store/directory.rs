@@ -6,9 +6,9 @@ use holdfast_repo::pack::{DIRECTORY_MAX, HEADER_LEN, PackDirectory, TRAILER_LEN,
 use holdfast_store::{ObjectName, Store};
 use tokio::sync::Semaphore;
 
-/// Bytes that are read from the end of a pack. They hold the trailer and a directory of about 60 blobs.
+/// The number of bytes that are read from the end of a pack. They hold the trailer and a directory of about 60 blobs.
 const TAIL_LEN: u64 = 4096;
-/// Bytes of larger directories that are read at once.
+/// Maximum total size of the larger directories that are read concurrently.
 pub(super) const BYTES_IN_FLIGHT: usize = 8 * DIRECTORY_MAX;
 
 /// A pack that may hold blobs of a vault.
@@ -16,11 +16,12 @@ pub(super) const BYTES_IN_FLIGHT: usize = 8 * DIRECTORY_MAX;
 pub(crate) struct Candidate {
     pub id: PackId,
     pub len: u64,
-    /// The pack's vault according to the catalog copy. That is unsigned, so it only saves requests and never excludes a pack.
+    /// The pack's vault according to the catalog backup. That is unsigned, so it only saves requests and never excludes
+    /// a pack.
     pub vault: Option<VaultId>,
 }
 
-/// Returns `None` for a pack of another vault.
+/// Reads a pack's directory. Returns `None` for a pack of another vault.
 pub(super) async fn read(
     store: &dyn Store,
     pack: Candidate,

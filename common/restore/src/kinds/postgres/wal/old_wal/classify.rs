@@ -1,39 +1,43 @@
-//! Which segments surely go on where the archive ends: by what stands before them. No I/O.
+//! Classifies unarchived WAL segments by whether they provably continue the archive, judging each by its predecessor.
+//! Performs no I/O.
 
 use crate::Result;
 use holdfast_postgres::{Segment, Switch};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What became of segments that the archive lacks.
+/// The classification of the segments that the archive lacks.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(in crate::kinds::postgres) struct Sorted {
-    /// They go on where the archive ends.
+    /// Segments that continue the archive.
     pub(in crate::kinds::postgres) follow: BTreeSet<Segment>,
-    /// They go on from a segment that has another content in the archive: another history of the same cluster.
+    /// Segments whose predecessor has different content in the archive. They belong to another history of the same
+    /// cluster.
     pub(in crate::kinds::postgres) diverged: BTreeSet<Segment>,
-    /// They have other commits than the streamed segment of the same name.
+    /// Segments whose commits differ from those in the streamed segment of the same name.
     pub(in crate::kinds::postgres) overwritten: BTreeSet<Segment>,
-    /// Nothing leads to them.
+    /// Segments that nothing links to the archive.
     pub(in crate::kinds::postgres) apart: BTreeSet<Segment>,
 }
 
-/// What a segment goes on from.
+/// Connects a segment with its predecessor, and describes how to verify the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Link {
-    /// The segment before it; or the one with its own number on the timeline that was left in it.
+    /// The preceding segment or, after a timeline switch within the segment, the parent timeline's segment with the
+    /// same number.
     pub(super) before: Segment,
-    /// What must have the same content.
+    /// The local segment whose content must equal that of `predecessor`.
     pub(super) here: Segment,
-    /// How much of it; none: all.
+    /// The number of bytes to compare; `None` for the whole segment.
     pub(super) len: Option<u32>,
-    /// A timeline begins here.
+    /// Whether a timeline begins in this segment.
     begins: bool,
-    /// Nothing is left to compare: the first record of `here` must name the last one of `before`.
+    /// No common content is available, so the first record of `local` must point back to the last record of
+    /// `predecessor`.
     pub(super) is_by_record: bool,
 }
 
 impl Link {
-    /// For comparing a segment with the archived one of its name.
+    /// A link that compares a segment with the archived segment of the same name.
     pub(super) fn itself(segment: Segment) -> Self {
         Self {
             before: segment,
@@ -45,16 +49,16 @@ impl Link {
     }
 
     fn of(segment: Segment, switches: &[Switch]) -> Option<Self> {
-        let begun = |switch: &&Switch| switch.begun == segment.timeline() && segment.holds(switch.at);
-        let switch = switches.iter().find(begun);
-        let left = switch.map_or(segment.timeline(), |switch| switch.left);
+        let begins_here = |switch: &&Switch| switch.begun == segment.timeline() && segment.holds(switch.at);
+        let switch = switches.iter().find(begins_here);
+        let previous_timeline = switch.map_or(segment.timeline(), |switch| switch.left);
         let offset = switch.map_or(0, |switch| segment.size().offset_at(switch.at));
-        // A promotion copies what the old timeline wrote into the segment that it goes on in.
+        // A promotion copies the old timeline's part of the segment into the new timeline's first segment.
         let (number, len) = match offset {
             0 => (segment.number().checked_sub(1)?, None),
             len => (segment.number(), Some(len)),
         };
-        let before = Segment::new(left, number, segment.size())?;
+        let before = Segment::new(previous_timeline, number, segment.size())?;
         Some(Self {
             before,
             here: if len.is_some() { segment } else { before },
@@ -65,8 +69,11 @@ impl Link {
     }
 }
 
-/// Sorts the segments that are not known; with each, whether the server wanted to archive it still. `has_part` says whether so much
-/// of the segment before is there where not all of it is; `is_same` compares, and gives none where what is there cannot be read.
+/// Classifies the segments for which `is_known` is false. `segments` maps each to whether it was waiting to be
+/// archived.
+///
+/// `has_part` returns whether enough of an incomplete predecessor is available. `is_same` compares the two sides of a
+/// link, and returns `None` if there is nothing to read.
 pub(super) fn sort(
     segments: &BTreeMap<Segment, bool>,
     switches: &[Switch],
@@ -74,12 +81,12 @@ pub(super) fn sort(
     has_part: impl Fn(Link) -> bool,
     mut is_same: impl FnMut(Link) -> Result<Option<bool>>,
 ) -> Result<Sorted> {
-    let mut sorted = Sorted::default();
+    let mut classes = Sorted::default();
     let missing = segments.iter().filter(|(segment, _)| !is_known(**segment));
     for (segment, is_ready) in missing {
-        let to = match Link::of(*segment, switches) {
-            Some(link) if sorted.follow.contains(&link.before) => &mut sorted.follow,
-            Some(link) if sorted.diverged.contains(&link.before) => &mut sorted.diverged,
+        let class = match Link::of(*segment, switches) {
+            Some(link) if classes.follow.contains(&link.before) => &mut classes.follow,
+            Some(link) if classes.diverged.contains(&link.before) => &mut classes.diverged,
             Some(link) if is_known(link.before) || has_part(link) => {
                 let same = if segments.contains_key(&link.here) {
                     is_same(link)?
@@ -87,26 +94,26 @@ pub(super) fn sort(
                     None
                 };
                 match same {
-                    Some(true) => &mut sorted.follow,
-                    Some(false) => &mut sorted.diverged,
-                    // The server removes what is archived. That it wanted to archive this one too is what says that both
-                    // are of one history; or that the history of its timeline leads here.
-                    None if *is_ready || link.begins => &mut sorted.follow,
+                    Some(true) => &mut classes.follow,
+                    Some(false) => &mut classes.diverged,
+                    // The server removes archived segments, so there is nothing to compare. If this segment was waiting
+                    // to be archived, both belong to one history. The same holds if its timeline's history leads here.
+                    None if *is_ready || link.begins => &mut classes.follow,
                     None => match is_same(Link {
                         here: *segment,
                         is_by_record: true,
                         ..link
                     })? {
-                        Some(true) => &mut sorted.follow,
-                        _ => &mut sorted.apart,
+                        Some(true) => &mut classes.follow,
+                        _ => &mut classes.apart,
                     },
                 }
             }
-            _ => &mut sorted.apart,
+            _ => &mut classes.apart,
         };
-        to.insert(*segment);
+        class.insert(*segment);
     }
-    Ok(sorted)
+    Ok(classes)
 }
 
 #[cfg(test)]
@@ -123,7 +130,8 @@ mod tests {
         Segment::new(timeline, number, SegmentSize::MIN).unwrap()
     }
 
-    /// `local`: numbers, ready ones negative. Archived are 1 to 5. Gives what follows, diverged and lies apart.
+    /// Classifies the `local` segment numbers, of which the negative ones are waiting to be archived. Segments 1 to 5
+    /// are archived. Returns the continuing, diverged and disconnected ones.
     fn sorted(local: &[i64], same: bool) -> [Vec<u64>; 3] {
         let local = local
             .iter()
@@ -142,9 +150,9 @@ mod tests {
     #[test]
     fn what_goes_on_where_the_archive_ends_follows() {
         assert_eq!(sorted(&[4, 5, -6, -7, 8], true), [vec![6, 7, 8], vec![], vec![]]);
-        // The tail alone, behind an archived segment that is still there.
+        // Only the last segment is new, and its archived predecessor still exists locally.
         assert_eq!(sorted(&[5, 6], true), [vec![6], vec![], vec![]]);
-        // Those before were removed, as servers do with what is archived.
+        // The server has removed the earlier segments after archiving them.
         assert_eq!(sorted(&[-6, 7], true), [vec![6, 7], vec![], vec![]]);
         assert_eq!(sorted(&[6], true), [vec![6], vec![], vec![]]);
         assert_eq!(sorted(&[2, 3], true), [Vec::<u64>::new(), vec![], vec![]]);
@@ -154,9 +162,9 @@ mod tests {
     fn another_history_and_what_lies_behind_a_gap_do_not() {
         assert_eq!(sorted(&[5, 6, 7], false), [vec![], vec![6, 7], vec![]]);
         assert_eq!(sorted(&[5, -7, 8], true), [vec![], vec![], vec![7, 8]]);
-        // Its first record names another one than the archive's last.
+        // Its first record does not point back to the archive's last record.
         assert_eq!(sorted(&[6], false), [vec![], vec![], vec![6]]);
-        // Before the archive began.
+        // Segment 0 precedes the archive.
         assert_eq!(sorted(&[0, 1], true), [vec![], vec![], vec![0]]);
     }
 
@@ -187,10 +195,10 @@ mod tests {
         let in_5 = Some((segment(5), on(2, 5), Some(7)));
         assert_eq!(follow(5 * mib + 7, 5, true), (2, in_5));
         assert_eq!(follow(5 * mib + 7, 5, false), (0, in_5));
-        // The old one ended with its segment, which is no longer here.
+        // The old timeline ended at a segment boundary, and its last segment no longer exists locally.
         assert_eq!(follow(6 * mib, 6, true), (2, None));
         assert_eq!(follow(7 * mib, 7, true), (0, None));
-        // Its first segment is lost.
+        // The new timeline's first segment is lost.
         assert_eq!(follow(5 * mib + 7, 6, true), (0, None));
     }
 }

@@ -11,8 +11,8 @@ use std::{
 };
 
 impl OldWal {
-    /// Disregards each local segment that lacks some of its streamed bytes. Returns those of the replaced cluster that have other
-    /// commits in their place.
+    /// Discards each local segment that lacks some of its streamed bytes. Returns the replaced cluster's segments that
+    /// have different commits in place of those bytes.
     pub(super) fn drop_outdated(
         &mut self,
         opener: &mut BlobOpener,
@@ -54,7 +54,7 @@ impl OldWal {
     }
 }
 
-/// Counts how many of the bytes that are written to it equal the beginning of a file.
+/// A writer that measures the common prefix of the bytes it receives and a file.
 struct CommonPrefix {
     file: File,
     len: u64,
