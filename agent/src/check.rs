@@ -1,4 +1,5 @@
-//! `run --check`: whether an agent would start with this configuration, here, now and as this user. Changes nothing.
+//! Implements `run --check`: tests whether the agent would start with this configuration, on this host and as the
+//! current user. It changes nothing.
 
 use crate::{
     config::Config,
@@ -7,10 +8,10 @@ use crate::{
 };
 use holdfast_net::{client::ClientTls, metrics, preflight, telemetry};
 
-/// Looks at everything that a start needs.
+/// Checks everything that the agent needs to start.
 ///
 /// # Errors
-/// What the start would fail with, and what helps.
+/// The error with which the start would fail, including a hint for fixing it.
 pub fn check(config: &Config) -> Result<()> {
     telemetry::check(&config.telemetry)?;
     let state = State::read(&config.state_dir)?;
@@ -21,7 +22,7 @@ pub fn check(config: &Config) -> Result<()> {
     }
     if let Some(listen) = &config.telemetry.metrics_listen {
         let address = metrics::address(listen)?;
-        // One that runs has taken it itself.
+        // A running agent already holds the address itself.
         if !preflight::is_locked(&Layout(&config.state_dir).lock()) {
             preflight::check_listen(&address.to_string())?;
         }

@@ -135,19 +135,20 @@ const FETCH_EXAMPLES: &str = "Examples:
   # In postgresql.conf
   restore_command = 'holdfast-agent wal fetch --source db1/main %f %p'";
 
-/// Seconds; nobody waits longer.
+/// The maximum of `--fetch-timeout`, in seconds.
 const MONTH: u64 = 30 * 24 * 3600;
 
-/// Where agents listen for servers on their host, if their configuration says so.
+/// The default socket on which an agent serves the PostgreSQL servers on its host, if `socket` is configured.
 const SOCKET: &str = "/run/holdfast/agent.sock";
 
-/// Runs the program.
+/// Parses the command line and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // To a server that recovers, the usual code of wrong arguments says that there is no such file.
+            // PostgreSQL recovery would take the usual exit code for invalid arguments to mean that the WAL file does
+            // not exist.
             let is_fetch = std::env::args_os().skip(1).take(2).eq(["wal", "fetch"]);
             let _ = error.print();
             return match error.exit_code() {
@@ -158,7 +159,7 @@ pub fn main() -> ExitCode {
         }
     };
     if let Command::Wal(command) = cli.command {
-        // What it fetches is the server's, whose mask it has.
+        // Return before the umask is changed: fetched files belong to the server, so they use its umask.
         return ExitCode::from(serve_wal(command));
     }
     holdfast_core::keep_files_private();
@@ -173,11 +174,11 @@ pub fn main() -> ExitCode {
         .worker_threads(2)
         .enable_all()
         .build();
-    let done = match runtime {
+    let result = match runtime {
         Ok(runtime) => runtime.block_on(run(cli.command)),
         Err(error) => Err(AgentError::Internal(format!("start the runtime: {error}"))),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             message!("holdfast-agent: {error}");
@@ -189,20 +190,21 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Servers give the exit codes a meaning of their own: of a fetch, everything but the catalog's own 'no' is 126, also when this
-/// program itself fails.
+/// Runs a WAL command and returns its exit code, which PostgreSQL interprets. A fetch exits with 126 on every failure,
+/// including a failure of this program, unless the catalog reports that the file does not exist. With `--standby`, it
+/// exits with 1 instead.
 fn serve_wal(command: WalCommand) -> u8 {
-    let failed: u8 = match &command {
+    let failure_code: u8 = match &command {
         WalCommand::Push { .. } | WalCommand::Fetch { standby: true, .. } => 1,
         WalCommand::Fetch { .. } => 126,
     };
-    let served = std::panic::catch_unwind(move || {
+    let result = std::panic::catch_unwind(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map(|runtime| runtime.block_on(run_wal(command)))
     });
-    match served {
+    match result {
         Ok(Ok(code)) => code,
-        Ok(Err(_)) | Err(_) => failed,
+        Ok(Err(_)) | Err(_) => failure_code,
     }
 }
 
@@ -232,16 +234,16 @@ async fn run_wal(command: WalCommand) -> u8 {
     }
 }
 
-/// Directories that were asked for and that an older configuration does not allow.
+/// Returns the directories passed to `--allow` that the existing configuration does not allow.
 fn not_allowed(request: &Join) -> Vec<String> {
     let allowed = Config::load(&request.config)
         .map(|config| config.allow)
         .unwrap_or_default();
-    let wanted = request
+    let disallowed = request
         .allow
         .iter()
         .filter(|path| crate::selection::check_allowed(path, &allowed).is_err());
-    wanted
+    disallowed
         .map(|path| format!("{:?}", path.display().to_string()))
         .collect()
 }
@@ -263,7 +265,7 @@ async fn run(command: Command) -> Result<()> {
             let absolute =
                 |path: PathBuf| std::path::absolute(&path).map_err(AgentError::io("resolve", &path));
             let allow = allow.into_iter().map(absolute).collect::<Result<Vec<_>>>()?;
-            // The agent will look for its identity where an existing configuration specifies.
+            // If a configuration exists, the agent will look for its identity in the state directory given there.
             let state_dir = match Config::load(&config) {
                 Ok(existing) if state_dir == Path::new(STATE_DIR) => existing.state_dir,
                 _ => state_dir,
@@ -280,12 +282,12 @@ async fn run(command: Command) -> Result<()> {
                 None
             };
             let (membership, written) = join(&request).await?;
-            let unheard = if written {
+            let disallowed = if written {
                 Vec::new()
             } else {
                 not_allowed(&request)
             };
-            let mut done = format!(
+            let mut output = format!(
                 "joined as {} (vault {})\n{} {}\n",
                 membership.name,
                 membership.vault_name,
@@ -293,28 +295,28 @@ async fn run(command: Command) -> Result<()> {
                 request.config.display()
             );
             if let Some(line) = remove_token(&request.token_file) {
-                done.push_str(&format!("{line}\n"));
+                output.push_str(&format!("{line}\n"));
             }
-            if !unheard.is_empty() {
-                done.push_str(&format!(
+            if !disallowed.is_empty() {
+                output.push_str(&format!(
                     "{} does not allow the requested paths: add {} to `allow` in that file\n",
                     request.config.display(),
-                    unheard.join(", ")
+                    disallowed.join(", ")
                 ));
             }
             match units {
                 Some(units) => {
                     for (unit, is_new) in units.install()? {
-                        done.push_str(&format!("{} {}\n", wrote_or_kept(is_new), unit.display()));
+                        output.push_str(&format!("{} {}\n", wrote_or_kept(is_new), unit.display()));
                     }
-                    done.push_str("the agent is running; see: systemctl status holdfast-agent\n");
+                    output.push_str("the agent is running; see: systemctl status holdfast-agent\n");
                 }
-                None => done.push_str(&format!(
+                None => output.push_str(&format!(
                     "next: holdfast-agent run --config {}\n",
                     request.config.display()
                 )),
             }
-            report(&done);
+            report(&output);
             Ok(())
         }
         Command::Run {

@@ -1,4 +1,5 @@
-//! `agent.toml`: where state is, and what this host allows, whatever a controller asks.
+//! The agent's configuration file, `agent.toml`. It locates the agent's state and defines what this host allows,
+//! regardless of what a controller requests.
 
 pub mod actions;
 pub mod commands;
@@ -24,45 +25,46 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// zstd levels unless one is named: those at which size and speed both pay (measured by the bench). Databases
-/// and disk images gain little by more effort and are large.
+/// The default zstd levels, which give the best trade-off between size and speed in the benchmark. Databases and disk
+/// images are large and gain little from higher levels.
 pub const DEFAULT_LEVELS: Levels = Levels {
     content: 3,
     segments: 1,
 };
-/// zstd levels that are accepted: beyond 19 memory is no longer bounded as promised.
+/// The accepted zstd levels. Above 19, the documented memory bound no longer holds.
 const LEVELS: std::ops::RangeInclusive<i32> = 1..=19;
-/// Most addresses of controllers that are named.
+/// Maximum number of configured controller addresses.
 const CONTROLLERS_MAX: usize = 8;
-/// Most worker threads: each holds buffers.
+/// Maximum number of worker threads. Each one holds buffers.
 const WORKERS_MAX: usize = 64;
 
 /// The configuration of an agent.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Identity, keys, caches.
+    /// The directory for the agent's identity, keys and caches.
     pub state_dir: PathBuf,
-    /// Where controllers are, beside what they said themselves.
+    /// Controller addresses, in addition to those that the controllers announce.
     #[serde(default)]
     pub controllers: Vec<String>,
-    /// Directories that may be backed up; none unless named.
+    /// Directories that may be backed up. Empty by default.
     #[serde(default)]
     pub allow: Vec<PathBuf>,
-    /// Directories that restores may write to; none unless named.
+    /// Directories that restores may write to. Empty by default.
     #[serde(default)]
     pub restore_targets: Vec<PathBuf>,
-    /// Whether what restores bring from other agents' sources may give rights here: set-user-id programs, devices, capabilities.
+    /// Whether restores from other agents' sources may create files that grant privileges on this host: setuid
+    /// programs, devices and file capabilities.
     #[serde(default)]
     pub restore_foreign_privileges: bool,
     /// The directory for test restores. If `test_restores` is set, [`Config::load`] supplies a default.
     pub scratch: Option<PathBuf>,
-    /// Who starts test restores.
+    /// Whether test restores start automatically or only on request.
     pub test_restores: Option<TestRestores>,
     /// Remote Git repositories that may be backed up, by name.
     #[serde(default)]
     pub git: BTreeMap<Name, crate::config::git::RemoteConfig>,
-    /// PostgreSQL clusters that may be backed up, by name; none unless named.
+    /// PostgreSQL clusters that may be backed up, by name. Empty by default.
     #[serde(default)]
     pub postgres: BTreeMap<Name, ClusterConfig>,
     /// The commands of command sources, by source name.
@@ -92,61 +94,62 @@ pub struct Config {
     /// Whether log sources may read the systemd journal, and from where.
     #[serde(default)]
     pub journald: JournaldConfig,
-    /// Where servers on this host push and fetch their WAL; nowhere unless named.
+    /// The socket through which PostgreSQL servers on this host push and fetch WAL. There is none by default.
     pub socket: Option<PathBuf>,
-    /// Logs, traces, metrics.
+    /// Settings for logs, traces and metrics.
     #[serde(default)]
     pub telemetry: TelemetryConfig,
-    /// The engine.
+    /// Settings of the backup engine.
     #[serde(default)]
     pub pipeline: Pipeline,
 }
 
-/// Who starts the test restores of this host's sources.
+/// When test restores of this host's sources run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TestRestores {
-    /// Also the controller, after a source's first backup and then weekly.
+    /// On request, and also started by the controller after a source's first backup and then weekly.
     Automatic,
-    /// Only commands and policies.
+    /// Only when a command or a policy requests one.
     OnRequest,
 }
 
-/// The scratch directory of an agent that names none. It is beside the state directory, which database users cannot enter.
+/// Returns the default scratch directory. It is next to the state directory, because database users cannot enter that
+/// one.
 pub(crate) fn default_scratch(state_dir: &Path) -> PathBuf {
     let mut name = state_dir.file_name().unwrap_or_default().to_owned();
     name.push("-scratch");
     state_dir.with_file_name(name)
 }
 
-/// Settings of the engine.
+/// Settings of the backup engine.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pipeline {
-    /// Threads that read, hash, compress and seal; one per core when absent.
+    /// The number of threads that read, hash, compress and encrypt. Defaults to one per core.
     pub workers: Option<usize>,
-    /// zstd level for everything.
+    /// A single zstd level for all data, instead of the default levels.
     pub level: Option<i32>,
-    /// Most chunks that a segment of a file which is rewritten in place may be put together from. More means that
-    /// less is stored, and that restores read more.
+    /// Maximum number of chunks from which one segment of a file that is rewritten in place may be assembled. A higher
+    /// value stores less data, but makes restores read more.
     pub segment_chunks: Option<usize>,
 }
 
 impl Pipeline {
-    /// Threads.
+    /// The number of worker threads.
     #[must_use]
     pub fn workers(&self) -> usize {
         self.workers
             .unwrap_or_else(|| std::thread::available_parallelism().map_or(2, |n| n.get()))
     }
 
-    /// Most chunks of one segment.
+    /// The maximum number of chunks per segment.
     #[must_use]
     pub fn segment_chunks(&self) -> usize {
         self.segment_chunks.unwrap_or(SEGMENT_CHUNKS_MAX)
     }
 
-    /// zstd levels.
+    /// The zstd levels to use.
     #[must_use]
     pub fn levels(&self) -> Levels {
         self.level.map_or(DEFAULT_LEVELS, |level| Levels {
@@ -157,10 +160,10 @@ impl Pipeline {
 }
 
 impl Config {
-    /// Reads and checks a configuration file.
+    /// Reads and validates a configuration file.
     ///
     /// # Errors
-    /// `Invalid` with file, line and what is wrong.
+    /// `Invalid`, with the file, the line and the problem.
     pub fn load(path: &Path) -> Result<Self> {
         let mut config: Self = settings::load(path)?;
         if config.test_restores.is_some() && config.scratch.is_none() {
@@ -168,24 +171,25 @@ impl Config {
         }
         config
             .check()
-            .map_err(|why| AgentError::Invalid(format!("{}: {why}", path.display())))?;
+            .map_err(|reason| AgentError::Invalid(format!("{}: {reason}", path.display())))?;
         Ok(config)
     }
 
-    /// The configuration of a running agent after it has read `new`, and the names of the changed settings that need a restart.
+    /// Returns the configuration that a running agent uses after reloading `new`, and the names of the changed settings
+    /// that need a restart.
     #[must_use]
     pub fn reloaded(&self, new: Self) -> (Self, Vec<&'static str>) {
-        let waiting = [
+        let needs_restart = [
             ("state_dir", self.state_dir != new.state_dir),
             ("[telemetry]", self.telemetry != new.telemetry),
         ];
-        let waiting = waiting.into_iter().filter(|(_, changed)| *changed);
-        let jobs = Self {
+        let needs_restart = needs_restart.into_iter().filter(|(_, changed)| *changed);
+        let applied = Self {
             state_dir: self.state_dir.clone(),
             telemetry: self.telemetry.clone(),
             ..new
         };
-        (jobs, waiting.map(|(name, _)| name).collect())
+        (applied, needs_restart.map(|(name, _)| name).collect())
     }
 
     fn check(&self) -> std::result::Result<(), String> {
@@ -198,7 +202,9 @@ impl Config {
             with_port(address).map_err(|error| format!("`controllers`: {error}"))?;
         }
         for (name, remote) in &self.git {
-            remote.check().map_err(|why| format!("[git.{name}]: {why}"))?;
+            remote
+                .check()
+                .map_err(|reason| format!("[git.{name}]: {reason}"))?;
         }
         let dirs = self
             .allow
@@ -214,23 +220,27 @@ impl Config {
         for (name, command) in &self.command {
             command
                 .check()
-                .map_err(|why| format!("[command.{name}]: {why}"))?;
+                .map_err(|reason| format!("[command.{name}]: {reason}"))?;
         }
         for (name, hooks) in &self.hooks {
             hooks
                 .check(name)
-                .map_err(|why| format!("[hooks.{name}]: {why}"))?;
+                .map_err(|reason| format!("[hooks.{name}]: {reason}"))?;
         }
         for (name, action) in &self.action {
-            action.check().map_err(|why| format!("[action.{name}]: {why}"))?;
+            action
+                .check()
+                .map_err(|reason| format!("[action.{name}]: {reason}"))?;
         }
         for (name, check) in &self.check {
-            check.check().map_err(|why| format!("[check.{name}]: {why}"))?;
+            check
+                .check()
+                .map_err(|reason| format!("[check.{name}]: {reason}"))?;
         }
         for (name, standby) in &self.standby {
             standby
                 .check()
-                .map_err(|why| format!("[standby.{name}]: {why}"))?;
+                .map_err(|reason| format!("[standby.{name}]: {reason}"))?;
         }
         for (name, instance) in &self.redis {
             instance
@@ -245,10 +255,10 @@ impl Config {
                 .check()
                 .map_err(|error| format!("[kubernetes.{name}]: {error}"))?;
         }
-        let mut served = BTreeSet::new();
+        let mut assigned_sources = BTreeSet::new();
         for (name, cluster) in &self.postgres {
             if let Some(source) = &cluster.source
-                && !served.insert(source)
+                && !assigned_sources.insert(source)
             {
                 return Err(format!(
                     "[postgres.{name}]: another section is already assigned to source {source}"
@@ -256,10 +266,10 @@ impl Config {
             }
             cluster
                 .settings()
-                .map_err(|why| format!("[postgres.{name}]: {why}"))?;
+                .map_err(|reason| format!("[postgres.{name}]: {reason}"))?;
             cluster
                 .check_spool()
-                .map_err(|why| format!("[postgres.{name}]: {why}"))?;
+                .map_err(|reason| format!("[postgres.{name}]: {reason}"))?;
             if cluster
                 .password_file
                 .as_ref()
@@ -339,16 +349,16 @@ mod tests {
     fn a_reload_changes_jobs_and_names_what_waits() {
         let running = load("state_dir = '/x'").unwrap();
         let new = "state_dir = '/y'\nallow = ['/srv']\nrestore_targets = ['/back']\n";
-        let (jobs, waiting) = running.reloaded(load(new).unwrap());
-        assert_eq!(waiting, ["state_dir"]);
+        let (reloaded, needs_restart) = running.reloaded(load(new).unwrap());
+        assert_eq!(needs_restart, ["state_dir"]);
         assert_eq!(
-            (&jobs.state_dir, &jobs.allow),
+            (&reloaded.state_dir, &reloaded.allow),
             (&running.state_dir, &vec!["/srv".into()])
         );
         let running = load("state_dir = '/x'\nsocket = '/run/s'").unwrap();
-        let (applied, waiting) =
+        let (applied, needs_restart) =
             running.reloaded(load("state_dir = '/x'\nsocket = '/run/t'\nallow = ['/srv']").unwrap());
-        assert!(waiting.is_empty() && applied.socket == Some("/run/t".into()));
+        assert!(needs_restart.is_empty() && applied.socket == Some("/run/t".into()));
     }
 
     #[test]
@@ -370,7 +380,7 @@ mod tests {
         };
         assert_eq!(spool(""), None);
         assert_eq!(spool("spool = '1GiB'"), Some(holdfast_core::Size(1 << 30)));
-        for (lines, named) in [
+        for (lines, expected) in [
             ("conection = ''", "conection"),
             ("connection = 'host=db.example'", "[postgres.main]"),
             ("password_file = 'p'", "absolute"),
@@ -386,7 +396,7 @@ mod tests {
             ),
         ] {
             let error = cluster(lines).unwrap_err().to_string();
-            assert!(error.contains(named), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         assert!(load("state_dir = '/x'\n[postgres.\"Main DB\"]").is_err());
     }

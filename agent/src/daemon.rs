@@ -1,4 +1,5 @@
-//! The running agent: one control stream to whichever controller answers, held open for ever.
+//! The agent's main loop. It starts the agent's components and keeps one control stream open to any reachable
+//! controller, reconnecting indefinitely.
 
 mod reachability;
 mod reload;
@@ -44,27 +45,28 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-/// How long jobs may take to stop when the agent is told to.
+/// How long jobs may take to stop when the agent shuts down.
 const STOP_PATIENCE: Duration = Duration::from_secs(8);
 
 /// The components that the control stream serves.
 type Parts<'a> = (&'a State, &'a Jobs, &'a Archives, &'a Supervisor);
 
-/// Serves until SIGTERM, with the configuration that was read from a file. Restores go to a service, where there is one.
+/// Runs the agent until SIGTERM. `config` was loaded from `path`. Restores are delegated to the restore service, if one
+/// is given.
 ///
 /// # Errors
-/// When the state or configuration is unusable, or the controllers refuse this agent for good.
+/// If the state or configuration is unusable. A rejection by the controllers is retried.
 pub async fn run(config: Config, path: &Path, restores: Option<RestoreService>) -> Result<()> {
     let reload = shutdown::on_reload()?;
     let guard = telemetry::init_service(&config.telemetry, "holdfast-agent")?;
     let stop = shutdown::on_signals()?;
-    let served = serve(config, path, restores, reload, stop).await;
+    let result = serve(config, path, restores, reload, stop).await;
     notify::stopping();
-    if let Err(error) = &served {
+    if let Err(error) = &result {
         tracing::error!(%error, "the agent is shutting down");
     }
     guard.shutdown().await;
-    served
+    result
 }
 
 async fn serve(
@@ -119,18 +121,18 @@ async fn serve(
     let reloader = tokio::spawn(reloader.run(reload, stop.clone()));
     notify::ready();
     notify::spawn_watchdog(stop.clone(), || true);
-    let (probed, reach) = watch::channel(ReachReport::default());
+    let (reach_sender, reach) = watch::channel(ReachReport::default());
     tokio::spawn(reachability::monitor(
         state.addresses.clone(),
         tls.clone(),
-        probed,
+        reach_sender,
     ));
     tokio::spawn(keep_certificate_fresh(
         Arc::clone(&state),
         tls.clone(),
         stop.clone(),
     ));
-    // Before the controllers can start the next backup of those sources.
+    // Run pending hooks before the controllers can start the next backup of their sources.
     crate::sources::hooks::run_pending(&config, &state).await;
     let mut pause = RECONNECT_PAUSE.0;
     let options = ConnectOptions::default();
@@ -139,25 +141,25 @@ async fn serve(
             () = stop.cancelled() => break,
             connected = connect(&state.addresses, &tls, &options) => connected,
         };
-        let ended = match connected {
+        let result = match connected {
             Ok(connection) => {
-                let began = tokio::time::Instant::now();
+                let connected_at = tokio::time::Instant::now();
                 let mut settings = jobs.settings();
                 let hello = hello(&state, &settings.borrow_and_update(), boot_id);
-                let parts = (&*state, &jobs, &archives, &followers);
-                let ended = hold_stream(connection, hello, settings, reach.clone(), parts, &stop).await;
-                // It held for longer than we had waited for it: a new trouble, not the old one.
-                if began.elapsed() > pause {
+                let components = (&*state, &jobs, &archives, &followers);
+                let result = hold_stream(connection, hello, settings, reach.clone(), components, &stop).await;
+                // The stream lasted longer than the last pause, so this is a new failure: reset the backoff.
+                if connected_at.elapsed() > pause {
                     pause = RECONNECT_PAUSE.0;
                 }
-                ended
+                result
             }
             Err(error) => Err(Fault::from(error)),
         };
-        match ended {
+        match result {
             Ok(()) => pause = RECONNECT_PAUSE.0,
-            // Whatever answers at that address now, another time it may be the controllers again: they, too, come back from
-            // copies, and jobs of a server that archives wait here.
+            // Keep retrying after a rejection. The real controllers may answer at this address later, for example once
+            // they are restored from a backup, and the work of an archiving server is waiting on this host.
             Err(fault) if is_refusal(&fault) => {
                 let hint = fault.hint.as_deref().unwrap_or_default();
                 tracing::error!(%fault, hint, retry_ms = pause.as_millis(), "the controllers rejected this agent; will retry");
@@ -184,12 +186,13 @@ fn is_refusal(fault: &Fault) -> bool {
 }
 
 fn boot_nanos() -> u64 {
-    let since = holdfast_core::now()
+    let since_epoch = holdfast_core::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// Builds the first message of a control stream.
 fn hello(state: &State, config: &Config, boot_id: u64) -> AgentHello {
     let signing = state.signing.public();
     let sealing = state.sealing.recipient().to_string();
@@ -210,16 +213,16 @@ fn hello(state: &State, config: &Config, boot_id: u64) -> AgentHello {
     }
 }
 
-/// Holds one control stream until it ends.
+/// Opens a control stream and serves it until it ends.
 async fn hold_stream(
     connection: Connection,
     hello: AgentHello,
     mut settings: watch::Receiver<Arc<Config>>,
     mut reach: watch::Receiver<ReachReport>,
-    parts: Parts<'_>,
+    components: Parts<'_>,
     stop: &CancellationToken,
 ) -> std::result::Result<(), Fault> {
-    let (_, jobs, archives, followers) = parts;
+    let (_, jobs, archives, followers) = components;
     let (outbox, messages) = mpsc::channel(OUTBOX_LEN + 1);
     let hello = AgentHello {
         jobs: jobs.known(),
@@ -243,24 +246,25 @@ async fn hold_stream(
     loop {
         let message = tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            // The controllers know what is allowed here from the first message of a stream.
+            // The hello message tells the controllers what this host allows, so reconnect to send a new one.
             Ok(()) = settings.changed() => return Ok(()),
             Ok(()) = queues.changed() => {
-                tell_queues(parts, 0, &outbox);
+                tell_queues(components, 0, &outbox);
                 continue;
             }
             Ok(()) = standbys.changed() => {
-                tell_queues(parts, 0, &outbox);
+                tell_queues(components, 0, &outbox);
                 continue;
             }
             Ok(()) = reports.changed() => {
                 // Half of the outbox is left for the results of jobs.
                 if outbox.capacity() > OUTBOX_LEN / 2 {
-                    tell_queues(parts, 0, &outbox);
+                    tell_queues(components, 0, &outbox);
                 }
                 continue;
             }
-            // Sent only once, so it waits for the half of the outbox that is not left for the results of jobs.
+            // This report is sent only once, so wait until the half of the outbox that is not reserved for job results
+            // has space.
             Ok(()) = reach.changed(), if outbox.capacity() > OUTBOX_LEN / 2 => {
                 let body = Some(agent_message::Body::Reach(reach.borrow_and_update().clone()));
                 let _ = outbox.try_send(AgentMessage { body });
@@ -273,16 +277,17 @@ async fn hold_stream(
             message = stream.message() => message?,
         };
         match message {
-            Some(message) => receive(message, parts, &outbox),
+            Some(message) => receive(message, components, &outbox),
             None => return Ok(()),
         }
     }
 }
 
-/// Says what waits here. A stream that takes nothing loses it: who asked then knows that he does not know.
-fn tell_queues(parts: Parts<'_>, question: u64, outbox: &mpsc::Sender<AgentMessage>) {
-    let (_, jobs, archives, followers) = parts;
-    let mut report = archives.report(question);
+/// Reports the state of this agent's WAL queues, standbys and followers. The report is dropped if the outbox is full; a
+/// controller that requested it then treats the state as unknown.
+fn tell_queues(components: Parts<'_>, request_id: u64, outbox: &mpsc::Sender<AgentMessage>) {
+    let (_, jobs, archives, followers) = components;
+    let mut report = archives.report(request_id);
     report.standbys = jobs.standbys.current();
     report.followers = followers.reports();
     let _ = outbox.try_send(AgentMessage {
@@ -300,9 +305,10 @@ fn request_backups(jobs: &Jobs, outbox: &mpsc::Sender<AgentMessage>) {
     }
 }
 
-fn receive(message: ControllerMessage, parts: Parts<'_>, outbox: &mpsc::Sender<AgentMessage>) {
+/// Handles one message from the controller.
+fn receive(message: ControllerMessage, components: Parts<'_>, outbox: &mpsc::Sender<AgentMessage>) {
     use controller_message::Body;
-    let (state, jobs, archives, followers) = parts;
+    let (state, jobs, archives, followers) = components;
     match message.body {
         Some(Body::Welcome(welcome)) => {
             state.clock.observe(welcome.now);
@@ -310,11 +316,11 @@ fn receive(message: ControllerMessage, parts: Parts<'_>, outbox: &mpsc::Sender<A
             tracing::info!("connected to the controllers");
             notify::status("connected to the controllers");
             jobs.attach(outbox.clone());
-            tell_queues(parts, 0, outbox);
+            tell_queues(components, 0, outbox);
             archives.confirm_tails();
         }
-        Some(Body::Addresses(told)) => state.learn_addresses(&told.addresses),
-        Some(Body::AskQueues(asked)) => tell_queues(parts, asked.question, outbox),
+        Some(Body::Addresses(update)) => state.learn_addresses(&update.addresses),
+        Some(Body::AskQueues(request)) => tell_queues(components, request.question, outbox),
         Some(Body::Watch(sources)) => jobs.watches.configure(sources, &jobs.settings()),
         Some(Body::Follow(list)) => followers.configure(list),
         Some(Body::Keys(grant)) => {
@@ -332,7 +338,7 @@ fn receive(message: ControllerMessage, parts: Parts<'_>, outbox: &mpsc::Sender<A
     }
 }
 
-/// Renews the certificate at two thirds of its life.
+/// Renews the certificate after two thirds of its lifetime.
 async fn keep_certificate_fresh(state: Arc<State>, tls: ClientTls, stop: CancellationToken) {
     let mut retry = RECONNECT_PAUSE.0;
     loop {
@@ -364,20 +370,20 @@ async fn renew_if_due(state: &State, tls: &ClientTls) -> Result<()> {
     let request = RenewRequest {
         csr_der: key.certificate_request()?.into(),
     };
-    let answer = AgentServiceClient::new(connection)
+    let response = AgentServiceClient::new(connection)
         .renew(request)
         .await
         .map_err(Fault::from)?
         .into_inner();
-    let chain = answer.chain_der.iter().map(|der| der.to_vec()).collect();
-    let fresh = holdfast_net::pki::TlsIdentity::from_der_chain(chain, key)?;
-    if fresh.identity() != state.tls()?.identity() {
+    let chain = response.chain_der.iter().map(|der| der.to_vec()).collect();
+    let renewed = holdfast_net::pki::TlsIdentity::from_der_chain(chain, key)?;
+    if renewed.identity() != state.tls()?.identity() {
         return Err(AgentError::Invalid(
             "the renewed certificate has a different name".into(),
         ));
     }
-    state.save_tls(&fresh)?;
-    tls.replace_certificate(&fresh)?;
+    state.save_tls(&renewed)?;
+    tls.replace_certificate(&renewed)?;
     tracing::info!("the certificate was renewed");
     Ok(())
 }

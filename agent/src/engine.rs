@@ -1,5 +1,5 @@
-//! The backup engine of an agent: worker threads that walk, read, chunk, hash, compress, seal and
-//! pack, with bounded memory; the network is behind [`Remote`].
+//! The backup engine. Worker threads walk, read, chunk, hash, compress, encrypt and pack data in bounded memory. All
+//! network access goes through [`Remote`].
 
 mod buffers;
 mod content;
@@ -59,47 +59,50 @@ use walk::{
     listing::{NAMES_HELD_MAX, NamesHeld},
 };
 
-/// What one run needs.
+/// The inputs of one engine run.
 pub struct Settings {
     /// The vault's keys.
     pub keys: Arc<VaultKeys>,
-    /// What to read.
+    /// The roots and rules that select the files to read.
     pub selection: Arc<Selection>,
     /// Trees of the parent snapshot.
     pub parent: Vec<RootTree>,
-    /// Whether this host's files were read for it: only then are those unchanged that look as they did.
+    /// Whether the parent snapshot was taken from this host's files. Only then does matching metadata show that a file
+    /// is unchanged.
     pub is_parent_of_here: bool,
-    /// Threads; at least 1.
+    /// The number of worker threads; at least 1.
     pub workers: usize,
-    /// How hard to compress.
+    /// The compression levels.
     pub levels: Levels,
-    /// Chunks that the controllers turned out not to have although we thought so.
+    /// Chunks that an earlier pass assumed to be stored, but that the controllers reported as missing.
     pub missing: HashSet<ChunkId>,
-    /// What the run may take of this host; may change while it goes on.
+    /// The job's resource limits, which may change during the run.
     pub limits: Arc<JobLimits>,
-    /// How wide directories are taken.
+    /// Memory limits for directories with many entries.
     pub width: Width,
-    /// Most chunks that a segment of a file which is rewritten in place is put together from; 1 stores it whole
-    /// whenever it changed.
+    /// Maximum number of chunks from which one segment of a file that is rewritten in place is assembled. With 1, a
+    /// changed segment is always stored in full.
     pub segment_chunks: usize,
 }
 
-/// zstd levels.
+/// The zstd compression levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Levels {
-    /// Of what is cut by its content, and of nodes.
+    /// The level for content-defined chunks and for tree nodes.
     pub content: i32,
-    /// Of whole segments of files that are rewritten in place. What is rewritten later is stored as patches at
-    /// the other level.
+    /// The level for full segments of files that are rewritten in place. Later changes to them are stored as patches,
+    /// at the `content` level.
     pub segments: i32,
 }
 
-/// How much of wide directories is held at once. It changes memory and order, never the snapshot.
+/// Limits how much of a large directory is held in memory at once. The limits affect memory use and processing order,
+/// but never the snapshot.
 #[derive(Debug, Clone, Copy)]
 pub struct Width {
-    /// Most entries of a section: of each directory on the way down at most four sections are open.
+    /// Maximum number of entries per section. Each directory on the current path has at most four open sections.
     pub section: usize,
-    /// Bytes of names that all directories under way hold together; wider ones are read more than once.
+    /// Maximum bytes of entry names that all open directories hold together. A directory whose names do not fit is
+    /// listed more than once.
     pub names_held: usize,
 }
 
@@ -112,21 +115,21 @@ impl Default for Width {
     }
 }
 
-/// Enough that most directories are one section, and that nodes of the parent which are read for two of them
-/// count little; about 1.5 MiB of entries.
+/// The default section length, which takes about 1.5 MiB of entries. Most directories fit in one section, and few nodes
+/// of the parent snapshot are read twice because they span two sections.
 const SECTION_LEN: usize = 4096;
 
-/// What earlier runs left on this host; both may be empty.
+/// The local caches that earlier runs have written. Both may be empty.
 pub struct Caches {
-    /// Sealed nodes of the parent snapshot.
+    /// The sealed nodes of the parent snapshot.
     pub nodes: RecordCache,
-    /// Signatures of segments.
+    /// The signatures of segments, for computing deltas.
     pub signatures: RecordCache,
 }
 
 impl Caches {
-    /// Opens the caches of one source, whose files begin with `path`. Without a parent snapshot nothing in
-    /// them is known to be stored, so they begin empty.
+    /// Opens the caches of one source; `path` is the stem of their file names. Without a parent snapshot, no cached
+    /// node is known to be stored, so the node cache starts empty.
     #[must_use]
     pub fn open(path: &Path, has_parent: bool) -> Self {
         let (nodes, signatures) = (path.with_extension("nodes"), path.with_extension("signatures"));
@@ -140,13 +143,13 @@ impl Caches {
     }
 }
 
-/// Most bytes of cached nodes; beyond it they are fetched.
+/// Maximum size of the node cache in bytes. Nodes that do not fit are fetched from the controllers.
 const NODES_MAX: u64 = 1 << 30;
-/// Most bytes of cached signatures: enough for 256 GiB of files that are rewritten in place. What is beyond
-/// it is stored whole when it changed.
+/// Maximum size of the signature cache in bytes, enough for 256 GiB of files that are rewritten in place. A changed
+/// segment without a cached signature is stored in full.
 const SIGNATURES_MAX: u64 = 1 << 30;
 
-/// Counts something that could not be had, and lists it while the list is short.
+/// Counts a path that could not be read, and adds it to `problems` unless the list is full.
 pub(crate) fn report(stats: &Stats, problems: &mut Vec<Problem>, mut path: Vec<u8>, reason: &str) {
     stats::add(&stats.unreadable, 1);
     if problems.len() < LISTED_PROBLEMS_MAX {
@@ -158,34 +161,35 @@ pub(crate) fn report(stats: &Stats, problems: &mut Vec<Problem>, mut path: Vec<u
     }
 }
 
-/// What a run brought.
+/// The result of an engine run.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// Which of the problems are about what the last backup had: paths and reasons.
+    /// The paths and reasons of those problems that concern data which the previous backup contained.
     pub lost: Vec<(Vec<u8>, String)>,
-    /// Files below mount points and in directories that lost them. The controller tracks losses by these counts.
+    /// File counts of mount points, and of directories that have lost their files. The controller uses them to track
+    /// losses.
     pub file_counts: Vec<FileCount>,
     /// The new trees.
     pub trees: Vec<RootTree>,
-    /// What could not be read, capped; the count in the statistics is exact.
+    /// The paths that could not be read. The list is capped; the count in the statistics is exact.
     pub problems: Vec<Problem>,
-    /// How much of that is not in the trees at all: files, and directories, each of which counts as one.
+    /// The number of unreadable paths that are missing from the trees entirely. A directory counts as one.
     pub left_out: u64,
-    /// Where other file systems are mounted that are left out on purpose, capped.
+    /// The mount points that were skipped on purpose. The list is capped.
     pub mounts_left_out: Vec<Problem>,
-    /// Exclude patterns that had no effect, capped.
+    /// The exclude patterns that had no effect. The list is capped.
     pub unused_excludes: Vec<String>,
-    /// Owners that occur.
+    /// The user IDs that occur in the trees.
     pub uids: BTreeSet<u32>,
-    /// Groups that occur.
+    /// The group IDs that occur in the trees.
     pub gids: BTreeSet<u32>,
-    /// Of a PostgreSQL cluster: the WAL that makes it consistent.
+    /// For a PostgreSQL cluster, the WAL range that makes the backup consistent.
     pub wal: Option<WalRange>,
     /// The input of anomaly detection. The source kind adds its count of items.
     pub measures: Measures,
 }
 
-/// What all workers share.
+/// The state that all threads of a run share.
 struct Shared {
     lost: Mutex<Vec<(Vec<u8>, String)>>,
     file_counts: Mutex<Vec<FileCount>>,
@@ -198,14 +202,15 @@ struct Shared {
     signatures: RecordCache,
     buffers: Buffers,
     seen: Seen,
-    /// The node of a directory without entries, for mount points and what cannot be listed.
+    /// The node of an empty directory, used for mount points and for directories that cannot be listed.
     empty_dir: EntryKind,
     root_room: RootRoom,
     long_held: LongHeld,
     linked_files: LinkedFiles,
     access_times: AccessTimes,
     names_held: NamesHeld,
-    /// The controllers lost something: whatever the cache holds is sent again where it is missing.
+    /// Set if the controllers have reported missing chunks. A cached node is then not assumed to be stored, and is sent
+    /// again.
     distrust_cache: bool,
     packer: Packer,
     queue: Queue,
@@ -213,7 +218,7 @@ struct Shared {
     stats: Arc<Stats>,
     cancel: Arc<AtomicBool>,
     problems: Mutex<Vec<Problem>>,
-    /// Of what is reported, what is not in the trees.
+    /// The number of reported paths that are missing from the trees entirely.
     left_out: AtomicU64,
     mounts_left_out: MountsLeftOut,
     owners: Mutex<(BTreeSet<u32>, BTreeSet<u32>)>,
@@ -221,7 +226,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Stops everyone; the first reason is kept.
+    /// Stops all threads. Only the first error is kept.
     fn fail(&self, error: AgentError) {
         self.failure.lock().get_or_insert(error);
         self.cancel.store(true, Ordering::Relaxed);
@@ -229,7 +234,7 @@ impl Shared {
         self.packer.stop();
     }
 
-    /// Bytes were read from a file: waits for as long as the limit says.
+    /// Accounts for bytes that were read, and waits as long as the read rate limit requires.
     fn pay_for_reading(&self, bytes: usize) {
         self.settings.limits.read.pay(bytes, &self.cancel);
     }
@@ -244,12 +249,12 @@ impl Shared {
     }
 }
 
-/// Runs a backup of the selection to its last acknowledged pack.
+/// Backs up the selection, and returns once the last pack is acknowledged.
 ///
-/// `cancel` may be set from outside at any time; the run then ends with `Interrupted`.
+/// Another thread may set `cancel` at any time; the run then fails with `Interrupted`.
 ///
 /// # Errors
-/// When the remote side fails for good, the run is cancelled, or a root cannot be read at all.
+/// If the remote fails permanently, the run is cancelled, or a root cannot be read at all.
 pub fn run(
     settings: Settings,
     remote: Arc<dyn Remote>,
@@ -355,25 +360,25 @@ pub fn run_with_streams(
     })
 }
 
-/// Runs the workers, and beside them the threads that send what they fill, until all is sent or one failed.
+/// Runs the worker threads and the threads that upload their packs, until everything is uploaded or a thread fails.
 fn work(shared: &Shared) {
     let span = tracing::Span::current();
     std::thread::scope(|scope| {
-        let start = |name: String, work: fn(&Shared)| {
+        let spawn_thread = |name: String, thread_main: fn(&Shared)| {
             let span = &span;
             let thread = std::thread::Builder::new().name(name);
             thread.spawn_scoped(scope, move || {
                 let _guard = StopOnPanic(shared);
-                span.in_scope(|| work(shared));
+                span.in_scope(|| thread_main(shared));
             })
         };
-        let senders = (0..UPLOADS_IN_FLIGHT).map(|n| start(format!("send-{n}"), packer::run));
+        let senders = (0..UPLOADS_IN_FLIGHT).map(|n| spawn_thread(format!("send-{n}"), packer::run));
         let senders: Vec<_> = senders.collect();
-        // One of each is enough to go on with.
+        // The run can proceed with one sender and one worker.
         let workers: Vec<_> = if senders.iter().any(Result::is_ok) {
             let workers = 0..shared.settings.workers.max(1);
             workers
-                .map(|n| start(format!("backup-{n}"), worker::run))
+                .map(|n| spawn_thread(format!("backup-{n}"), worker::run))
                 .collect()
         } else {
             Vec::new()
@@ -383,10 +388,10 @@ fn work(shared: &Shared) {
                 .iter()
                 .chain(&workers)
                 .find_map(|thread| thread.as_ref().err());
-            let why = failed.map_or_else(String::new, |error| format!(": {error}"));
-            shared.fail(AgentError::Internal(format!("cannot start a thread{why}")));
+            let cause = failed.map_or_else(String::new, |error| format!(": {error}"));
+            shared.fail(AgentError::Internal(format!("cannot start a thread{cause}")));
         }
-        // One that panicked has stopped everyone and said so.
+        // A thread that panicked has already recorded the failure and stopped the others.
         for worker in workers.into_iter().flatten() {
             let _ = worker.join();
         }
@@ -397,7 +402,7 @@ fn work(shared: &Shared) {
     });
 }
 
-/// Ends the others when a thread dies, which would otherwise wait for it for ever.
+/// Stops the other threads when a thread panics, because they would otherwise wait for it forever.
 struct StopOnPanic<'s>(&'s Shared);
 
 impl Drop for StopOnPanic<'_> {
@@ -410,7 +415,8 @@ impl Drop for StopOnPanic<'_> {
     }
 }
 
-/// The top's entries, in the order of the roots; roots that could not be read have none.
+/// Builds the trees from the finished root entries, in the order of the roots. A root that could not be read has no
+/// tree.
 fn pair_with_paths(selection: &Selection, entries: Finished) -> Vec<RootTree> {
     let paths = selection.roots.iter().map(|root| root.path.clone());
     paths

@@ -1,4 +1,4 @@
-//! What can go wrong in an agent.
+//! The agent's error type.
 
 use holdfast_core::{ErrorKind, HasKind};
 use holdfast_net::{Fault, NetError};
@@ -7,66 +7,66 @@ use holdfast_repo::RepoError;
 use holdfast_restore::RestoreError;
 use std::path::{Path, PathBuf};
 
-/// The result of anything here.
+/// A `Result` whose error defaults to `AgentError`.
 pub type Result<T, E = AgentError> = std::result::Result<T, E>;
 
 /// Errors of the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The operating system refused something about a path.
+    /// An operation on a path failed.
     #[error("{action} {path}: {source}")]
     Io {
         /// Present-tense verb, for example "open".
         action: &'static str,
-        /// What it was done to.
+        /// The path of the operation.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The configuration or an argument is wrong.
+    /// The configuration or an argument is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The agent's own configuration does not allow it.
+    /// The agent's own configuration does not allow the operation.
     #[error("{0}")]
     NotAllowed(String),
-    /// A controller refused or failed.
+    /// A controller rejected the request or failed.
     #[error(transparent)]
     Remote(#[from] Fault),
-    /// The network or an identity.
+    /// A network or identity error.
     #[error(transparent)]
     Net(#[from] NetError),
-    /// A command or hook from `agent.toml`.
+    /// A command or hook from `agent.toml` failed.
     #[error(transparent)]
     Command(#[from] holdfast_restore::command::CommandError),
-    /// The engine.
+    /// An error in encoding or decoding repository data.
     #[error(transparent)]
     Repo(#[from] RepoError),
-    /// A PostgreSQL server refused, failed or is away.
+    /// A PostgreSQL server rejected a request, failed or is unreachable.
     #[error("{action}: {message}")]
     Server {
         /// Present-tense verb, for example "connect to the PostgreSQL server".
         action: &'static str,
-        /// What it said, and what helps.
+        /// The server's message, and advice on how to fix the problem.
         message: String,
-        /// What kind of refusal that is.
+        /// The kind of the failure.
         kind: ErrorKind,
     },
-    /// Files of a PostgreSQL cluster, or what its server said.
+    /// A PostgreSQL cluster's files or its server's response could not be interpreted.
     #[error(transparent)]
     Postgres(#[from] PgError),
-    /// A PostgreSQL dump.
+    /// An error from a PostgreSQL dump.
     #[error(transparent)]
     Dump(#[from] holdfast_dump::DumpError),
-    /// A Kubernetes cluster.
+    /// An error from a Kubernetes cluster.
     #[error(transparent)]
     Kubernetes(#[from] holdfast_kubernetes::KubeError),
-    /// A Redis server or its files.
+    /// An error from a Redis server or its files.
     #[error(transparent)]
     Redis(#[from] holdfast_redis::RedisError),
-    /// Someone asked to stop.
+    /// The operation was cancelled or interrupted.
     #[error("stopped early: {0}")]
     Interrupted(String),
-    /// A defect of ours.
+    /// A bug in Holdfast.
     #[error("internal error: {0}")]
     Internal(String),
 }
@@ -101,7 +101,8 @@ impl HasKind for AgentError {
 }
 
 impl AgentError {
-    /// Controllers that could not be reached interrupt a run, and say nothing of its source: it is tried again.
+    /// Converts a failure to reach the controllers into `Interrupted`. Such a failure is not a problem of the source,
+    /// so the job is retried.
     pub(crate) fn or_interruption(self) -> Self {
         match &self {
             Self::Remote(fault) if fault.kind.is_transient() && !fault.is_answer => {
@@ -112,7 +113,7 @@ impl AgentError {
         }
     }
 
-    /// For `map_err` on I/O.
+    /// Returns a function for `map_err` that wraps an I/O error with the action and the path.
     pub(crate) fn io<E: Into<std::io::Error>>(action: &'static str, path: &Path) -> impl FnOnce(E) -> Self {
         move |source| Self::Io {
             action,
@@ -122,11 +123,12 @@ impl AgentError {
     }
 }
 
+/// Converts a restore error, keeping its kind and message.
 pub(crate) fn lift(error: RestoreError) -> AgentError {
     AgentError::Remote(Fault::new(error.kind(), error.to_string()))
 }
 
-/// An error with what to do about it: whoever reads it sits elsewhere.
+/// Converts a restore error and appends its hint, because the operator who reads it is on another host.
 pub(crate) fn explained(error: RestoreError) -> AgentError {
     let Some(hint) = error.hint() else {
         return lift(error);

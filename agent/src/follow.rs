@@ -1,4 +1,5 @@
-//! What a follower works with: its context, its writer and its report. `supervisor.rs` runs the followers.
+//! The context, stream writer and report of a follower, which is the task that continuously copies a source's changes
+//! into its journal. `supervisor.rs` runs the followers.
 
 mod report;
 mod saved;
@@ -27,14 +28,15 @@ use tokio_util::sync::CancellationToken;
 
 /// The follower's own directory, inside that of its source.
 const DATA: &str = "data";
-/// Longest time to flush a writer whose follower has failed. The next run reads anything else from the source again.
+/// Timeout for flushing a writer whose follower has failed. The next run reads any unflushed records from the source
+/// again.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time to flush and seal a writer whose follower was stopped. Anything else stays in the tail.
+/// Timeout for flushing and sealing a writer whose follower was stopped. Any unsealed records stay in the stream tail.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time to find the end of a journal, or to seal an abandoned tail.
+/// Timeout for finding the end of a journal, or for sealing an abandoned stream tail.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What one run of a follower has at hand. Cheap to clone.
+/// The context of one run of a follower. Cheap to clone.
 #[derive(Clone)]
 pub struct FollowerContext {
     /// The source.
@@ -43,7 +45,7 @@ pub struct FollowerContext {
     pub state: Arc<State>,
     /// The agent's configuration.
     pub config: Arc<Config>,
-    /// The agent's certificate.
+    /// The agent's TLS identity.
     pub tls: ClientTls,
     /// A private directory that is kept until the source is no longer followed.
     pub dir: PathBuf,
@@ -115,7 +117,8 @@ impl FollowerContext {
         }
     }
 
-    /// Seals the tail whenever no writer has appended to it for a page interval, as when the database is down. Never returns.
+    /// Seals the stream tail into a page whenever no writer has appended to it for a page interval, as when the
+    /// database is down. Never returns.
     pub(crate) async fn seal_abandoned_tails(&self) {
         let mut sealed = None;
         loop {
@@ -192,7 +195,7 @@ impl Followed {
         })
     }
 
-    /// `kind` is `None` for PostgreSQL.
+    /// Creates the context for one run. `kind` is `None` for PostgreSQL.
     pub fn context(
         self: &Arc<Self>,
         kind: Option<Name>,
@@ -216,12 +219,12 @@ impl Followed {
         let writer = self.writer.lock().take();
         let Some(writer) = writer else { return };
         if writer.is_open() {
-            let ended = if seal {
+            let result = if seal {
                 within(CLOSE_TIMEOUT, writer.close()).await
             } else {
                 within(FLUSH_TIMEOUT, writer.flush()).await
             };
-            if let Err(error) = ended {
+            if let Err(error) = result {
                 tracing::info!(%error, source = %self.journal.source, "cannot finish writing the stream");
             }
         }

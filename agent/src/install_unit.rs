@@ -1,4 +1,4 @@
-//! `join --install-unit`: the agent of this host as a service of systemd, with the units that are shipped.
+//! Implements `join --install-unit`, which installs the agent as a systemd service from the bundled unit files.
 
 use crate::error::{AgentError, Result};
 use holdfast_net::durable;
@@ -8,9 +8,9 @@ use std::{
     process::Command,
 };
 
-/// Units of the administrator; those of packages lie elsewhere.
+/// The directory for the administrator's units. Packaged units are in another one.
 const UNIT_DIR: &str = "/etc/systemd/system";
-/// Units that the packages and the tarball install.
+/// The directory for the units that the packages and the tarball install.
 const PACKAGED_UNIT_DIR: &str = "/usr/lib/systemd/system";
 const SERVICE: &str = "holdfast-agent.service";
 const UNITS: [(&str, &str); 3] = [
@@ -27,55 +27,56 @@ const UNITS: [(&str, &str); 3] = [
         include_str!("../../deploy/systemd/holdfast-restore@.service"),
     ),
 ];
-/// Where the units expect the program, and what else they name.
+/// The path of the program in the unit files. The next two constants are the other paths that they contain.
 const PROGRAM: &str = "/usr/bin/holdfast-agent";
 const CONFIG: &str = "/etc/holdfast/agent.toml";
 pub(crate) const STATE_DIR: &str = "/var/lib/holdfast-agent";
 
-/// Units that can be installed here.
+/// The agent's systemd units, once it is known that they can be installed on this host.
 #[derive(Debug)]
 pub struct Units {
     program: String,
 }
 
 impl Units {
-    /// Looks whether they can be, before anything is done that cannot be done twice.
+    /// Checks that the units can be installed. It runs before the join, which cannot be repeated.
     ///
     /// # Errors
-    /// `Invalid` with what to do instead.
+    /// `Invalid`, with instructions for a manual installation.
     pub fn prepare(config: &Path, state_dir: &Path) -> Result<Self> {
-        let refused = |why: &str| {
+        let refuse = |reason: &str| {
             Err(AgentError::Invalid(format!(
-                "--install-unit: {why}; join without it, and install the units from deploy/systemd manually"
+                "--install-unit: {reason}; join without it, and install the units from deploy/systemd manually"
             )))
         };
         if config != Path::new(CONFIG) || state_dir != Path::new(STATE_DIR) {
-            return refused("the units require the default --config and --state-dir");
+            return refuse("the units require the default --config and --state-dir");
         }
         if !rustix::process::geteuid().is_root() || !sd_notify::booted().unwrap_or(false) {
-            return refused("this requires root on a host that runs systemd");
+            return refuse("this requires root on a host that runs systemd");
         }
         let program = env::current_exe().map_err(AgentError::io("find", Path::new(PROGRAM)))?;
         match program.to_str() {
             Some(path) if path.bytes().all(is_plain) => Ok(Self { program: path.into() }),
-            _ => refused("the path of this program contains characters that need escaping in a unit file"),
+            _ => refuse("the path of this program contains characters that need escaping in a unit file"),
         }
     }
 
-    /// Writes those that are not there, and starts the agent now and with the host. Says of each whether it was written.
+    /// Writes the missing units, starts the agent and enables it at boot. Returns each unit's path and whether it was
+    /// written.
     ///
     /// # Errors
-    /// When they cannot be written or started.
+    /// If the units cannot be written or started.
     pub fn install(&self) -> Result<Vec<(PathBuf, bool)>> {
         let mut units = Vec::new();
         for (name, text) in UNITS {
-            let (own, packaged) = (
+            let (local, packaged) = (
                 Path::new(UNIT_DIR).join(name),
                 Path::new(PACKAGED_UNIT_DIR).join(name),
             );
             // A copy in /etc would override the units of later package versions.
-            let is_packaged = self.program == PROGRAM && packaged.exists() && !own.exists();
-            let path = if is_packaged { packaged } else { own };
+            let is_packaged = self.program == PROGRAM && packaged.exists() && !local.exists();
+            let path = if is_packaged { packaged } else { local };
             let is_new = !path.exists();
             if is_new {
                 durable::create(&path, text.replace(PROGRAM, &self.program).as_bytes(), 0o644)?;
@@ -83,13 +84,13 @@ impl Units {
             units.push((path, is_new));
         }
         for arguments in [&["daemon-reload"][..], &["enable", "--now", SERVICE]] {
-            let ended = Command::new("systemctl").args(arguments).output();
-            let ended = ended.map_err(AgentError::io("run", Path::new("systemctl")))?;
-            if !ended.status.success() {
+            let output = Command::new("systemctl").args(arguments).output();
+            let output = output.map_err(AgentError::io("run", Path::new("systemctl")))?;
+            if !output.status.success() {
                 return Err(AgentError::Invalid(format!(
                     "this host has joined, but `systemctl {}` failed: {}",
                     arguments.join(" "),
-                    String::from_utf8_lossy(&ended.stderr).trim()
+                    String::from_utf8_lossy(&output.stderr).trim()
                 )));
             }
         }
@@ -97,7 +98,7 @@ impl Units {
     }
 }
 
-/// What systemd takes as it is.
+/// Whether a byte needs no escaping in a unit file.
 fn is_plain(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"/._-+".contains(&byte)
 }
@@ -106,7 +107,7 @@ fn is_plain(byte: u8) -> bool {
 mod tests {
     use super::*;
 
-    /// The settings of a unit, without comments.
+    /// Returns the setting lines of a unit, without comments.
     fn settings(name: &str) -> Vec<&'static str> {
         let unit = UNITS.iter().find(|(unit, _)| *unit == name).unwrap().1;
         unit.lines()
@@ -117,7 +118,7 @@ mod tests {
     #[test]
     fn the_agents_unit_hides_nothing_that_is_backed_up() {
         let settings = settings(SERVICE);
-        for hides in [
+        for forbidden in [
             "ProtectSystem",
             "ProtectHome",
             "ProtectKernelModules",
@@ -127,11 +128,13 @@ mod tests {
             "TemporaryFileSystem",
             "RootDirectory",
             "RootImage",
-            // It forbids openat2.
+            // This setting forbids `openat2`.
             "RestrictSUIDSGID",
             "DynamicUser",
         ] {
-            let found = settings.iter().find(|line| line.split('=').next() == Some(hides));
+            let found = settings
+                .iter()
+                .find(|line| line.split('=').next() == Some(forbidden));
             assert_eq!(found, None);
         }
         assert!(settings.contains(&"ReadOnlyPaths=/"));

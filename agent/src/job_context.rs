@@ -1,4 +1,4 @@
-//! What a job has at hand while it runs, and how far it is.
+//! The context of a running job: its configuration, cancellation flag, limits and progress.
 
 mod trace;
 
@@ -22,29 +22,29 @@ use std::{
 };
 use trace::JobTrace;
 
-/// How long a wait goes on before it is seen that the job was cancelled.
+/// How often a waiting task checks whether the job was cancelled.
 const CANCEL_LOOK: Duration = Duration::from_millis(100);
-/// Connections for data.
+/// The number of connections for data transfer.
 const DATA_CONNECTIONS: usize = 2;
 
-/// What a run is doing.
+/// The phase of a running job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// A database server makes the checkpoint that its backup begins with.
+    /// A database server is making the checkpoint with which its backup starts.
     Checkpoint,
-    /// Reading and sending.
+    /// Data is being read and uploaded.
     Walk,
-    /// Making it visible.
+    /// The snapshot is being committed.
     Commit,
-    /// Writing files.
+    /// Files are being restored.
     Restore,
-    /// A server recovers.
+    /// A restored database server is running its own recovery.
     Recover,
-    /// What was restored is looked at.
+    /// The restored data is being checked.
     Check,
-    /// What was made for it is removed.
+    /// The job's temporary data is being removed.
     Clean,
-    /// A command of a recovery plan runs.
+    /// A command of a recovery plan is running.
     Run,
 }
 
@@ -63,36 +63,36 @@ impl Phase {
     }
 }
 
-/// What a job needs to run.
+/// Everything that a job needs while it runs.
 pub struct JobContext {
-    /// The job.
+    /// The job's ID.
     pub job: JobId,
-    /// Which attempt.
+    /// The number of this attempt.
     pub attempt: u32,
-    /// Our state.
+    /// The agent's state.
     pub state: Arc<State>,
-    /// Our configuration.
+    /// The agent's configuration.
     pub config: Arc<Config>,
-    /// Our certificate.
+    /// The agent's TLS identity.
     pub tls: ClientTls,
-    /// Set to stop.
+    /// Set to cancel the job.
     pub cancel: Arc<AtomicBool>,
-    /// What it may take of this host; changes while it runs.
+    /// The job's resource limits, which may change while it runs.
     pub limits: Arc<JobLimits>,
-    /// Counters.
+    /// The job's statistics.
     pub stats: Arc<Stats>,
-    /// Bytes that a restore has to write; 0 while unknown.
+    /// The total bytes that a restore must write; 0 while unknown.
     pub bytes_total: Arc<AtomicU64>,
-    /// Held by whoever works in the scratch directory.
+    /// The lock that a job holds while it uses the scratch directory.
     pub scratch_turn: Arc<tokio::sync::Mutex<()>>,
     pub(crate) trace: JobTrace,
     phase: Mutex<Phase>,
-    /// What the process says that does the job, where that is another.
+    /// The progress that another process has reported, if that process runs the job.
     shown: Mutex<Option<JobProgress>>,
 }
 
 impl JobContext {
-    /// A job that begins.
+    /// Creates the context of a job that is starting.
     #[must_use]
     pub fn new(
         (job, attempt): (JobId, u32),
@@ -119,48 +119,48 @@ impl JobContext {
         }
     }
 
-    /// Connections for data.
+    /// Opens the connections for data transfer.
     ///
     /// # Errors
-    /// When no controller answers.
+    /// If no controller responds.
     pub async fn connect_data(&self) -> Result<Vec<Connection>> {
         let addresses = &self.state.addresses;
         Ok(connect_pool(addresses, &self.tls, &ConnectOptions::default(), DATA_CONNECTIONS).await?)
     }
 
-    /// Says what is being done.
+    /// Sets the phase that progress reports and the trace show.
     pub fn set_phase(&self, phase: Phase) {
         *self.phase.lock() = phase;
         self.trace.phase(phase.as_str());
     }
 
-    /// See [`JobTrace::begin`].
+    /// Starts the job's trace with [`JobTrace::begin`], under this agent's name.
     pub(crate) fn begin_trace(&self, span: &tracing::Span, offer: &JobOffer) {
         self.trace.begin(span, self.state.membership.name.as_str(), offer);
     }
 
-    /// Whether someone asked to stop.
+    /// Whether the job was cancelled.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         self.cancel.load(Ordering::Relaxed)
     }
 
-    /// Returns when someone asked to stop.
+    /// Waits until the job is cancelled.
     pub async fn cancelled(&self) {
         while !self.is_cancelled() {
             tokio::time::sleep(CANCEL_LOOK).await;
         }
     }
 
-    /// Shows what another process says that does the job.
+    /// Records the progress reported by another process that runs the job.
     pub(crate) fn show(&self, progress: JobProgress) {
         *self.shown.lock() = Some(progress);
     }
 
-    /// How far it is.
+    /// Returns the job's current progress.
     pub(crate) fn progress(&self) -> JobProgress {
-        if let Some(shown) = &*self.shown.lock() {
-            return shown.clone();
+        if let Some(delegated) = &*self.shown.lock() {
+            return delegated.clone();
         }
         let progress = self.stats.progress();
         JobProgress {
@@ -174,10 +174,10 @@ impl JobContext {
     }
 }
 
-/// How often progress is told.
+/// How often progress is reported.
 pub(crate) const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
-/// The result of a job that failed.
+/// Builds the result of a failed job.
 pub(crate) fn failed(error: &AgentError) -> JobResult {
     JobResult {
         state: "failed".into(),

@@ -1,4 +1,5 @@
-//! Jobs on this agent: offered, accepted, started by the cluster's decision, reported to the end.
+//! Manages the jobs on this agent. A controller offers a job, the agent accepts it, the cluster decides to start it,
+//! and the agent reports its progress and result.
 
 pub mod backup;
 pub mod restore_process;
@@ -39,14 +40,14 @@ use std::{
 use tokio::sync::{mpsc, watch};
 use tracing::Instrument as _;
 
-/// Messages to the controllers that wait for a slow stream.
+/// Maximum number of messages to the controllers that are queued while the control stream is slow.
 pub const OUTBOX_LEN: usize = 64;
-/// Offers that wait for a running job to end; the controllers make others again later.
+/// Maximum number of offers that wait for a free slot. The controllers repeat any others later.
 const WAITING_MAX: usize = 1024;
-/// Results that are told again after a reconnect, in case the stream broke before they arrived.
+/// The number of recent results that are sent again after a reconnect, in case the stream broke before they arrived.
 const RESULTS_KEPT: usize = 64;
 
-/// A job that runs here, as others reach it.
+/// The handles through which a running job is controlled.
 struct Running {
     attempt: u32,
     is_background: bool,
@@ -56,41 +57,42 @@ struct Running {
 
 #[derive(Default)]
 struct Table {
-    /// Offers that we accepted and that were not started or dropped yet.
+    /// Offers that were accepted but not yet started or dropped, by job and attempt.
     accepted: BTreeMap<(JobId, u32), JobOffer>,
-    /// Offers in the order in which they came, until there is room for them.
+    /// Offers that wait for a free slot, in order of arrival.
     waiting: VecDeque<(JobId, JobOffer)>,
     running: BTreeMap<JobId, Running>,
-    /// Held by the run of a source: a new one begins when the threads of a cancelled one have ended.
+    /// One lock per source, held during its backup. A new backup therefore starts only after the threads of a cancelled
+    /// one have exited.
     turns: BTreeMap<SourceRef, Arc<tokio::sync::Mutex<()>>>,
-    /// Jobs that someone asked to stop, as opposed to those that lost their lease.
+    /// Jobs that were cancelled on request, as opposed to those that lost their lease.
     cancelled: BTreeSet<JobId>,
-    /// The agent ends: what runs is given up without a word, and the controllers hand it out again.
+    /// The agent is shutting down. Running jobs are abandoned without a result, and the controllers offer them again.
     stopping: bool,
     results: VecDeque<AgentMessage>,
     outbox: Option<mpsc::Sender<AgentMessage>>,
 }
 
-/// All jobs of this process; outlives the control stream.
+/// All jobs of this process. They outlive the control stream.
 #[derive(Clone)]
 pub struct Jobs {
     state: Arc<State>,
-    /// What jobs find that begin from now on.
+    /// The configuration for jobs that start from now on.
     config: Arc<watch::Sender<Arc<Config>>>,
     tls: ClientTls,
-    /// Who restores, where that is not this process.
+    /// The service that runs restores, unless this process runs them itself.
     restores: Option<RestoreService>,
     table: Arc<Mutex<Table>>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) standbys: Arc<actions::Standbys>,
     scratch_turn: Arc<tokio::sync::Mutex<()>>,
-    /// Jobs by how they ended.
+    /// The number of finished jobs by outcome.
     ended: Family<Vec<(&'static str, String)>, Counter>,
     bytes_sent: Counter,
 }
 
 impl Jobs {
-    /// No jobs yet.
+    /// Creates an empty job table and registers its metrics.
     #[must_use]
     pub fn new(
         state: Arc<State>,
@@ -99,9 +101,13 @@ impl Jobs {
         restores: Option<RestoreService>,
         metrics: &Metrics,
     ) -> Self {
-        let (ended, bytes_sent) = (Family::default(), Counter::default());
+        let (finished_jobs, bytes_sent) = (Family::default(), Counter::default());
         metrics.register(|registry| {
-            registry.register("agent_jobs_ended", "Finished jobs by outcome", ended.clone());
+            registry.register(
+                "agent_jobs_ended",
+                "Finished jobs by outcome",
+                finished_jobs.clone(),
+            );
             registry.register(
                 "agent_bytes_sent",
                 "Bytes of packs sent and acknowledged",
@@ -117,39 +123,40 @@ impl Jobs {
             watches: Arc::default(),
             standbys: Arc::default(),
             scratch_turn: Arc::default(),
-            ended,
+            ended: finished_jobs,
             bytes_sent,
         }
     }
 
-    /// The settings of jobs that begin now, and a word when there are others.
+    /// Subscribes to the configuration that new jobs use.
     #[must_use]
     pub fn settings(&self) -> watch::Receiver<Arc<Config>> {
         self.config.subscribe()
     }
 
-    /// Other settings for jobs that begin from now on.
+    /// Replaces the configuration for jobs that start from now on.
     pub fn configure(&self, config: Arc<Config>) {
         self.config.send_replace(config);
     }
 
-    /// Removes in the background what test restores of earlier processes left behind; new ones wait for that.
+    /// Removes, in the background, the files that test restores of earlier processes left behind. New test restores
+    /// wait until that is done.
     pub fn clear_scratch(&self) {
         let Some(root) = self.config.borrow().scratch.clone() else {
             return;
         };
-        // Nobody else knows of it yet.
-        let Ok(turn) = Arc::clone(&self.scratch_turn).try_lock_owned() else {
+        // This succeeds, because no job can hold the lock yet.
+        let Ok(guard) = Arc::clone(&self.scratch_turn).try_lock_owned() else {
             return;
         };
         let (restores, state) = (self.restores.clone(), Arc::clone(&self.state));
         tokio::spawn(async move {
-            let _turn = turn;
-            let handed = match restores {
+            let _guard = guard;
+            let delegated = match restores {
                 Some(service) => service.clear_scratch(&state.membership, &root).await,
                 None => Ok(false),
             };
-            let cleared = match handed {
+            let cleared = match delegated {
                 Ok(true) => Ok(()),
                 Ok(false) => test_restore::blocking(move || test_restore::clear(&root)).await,
                 Err(error) => Err(error),
@@ -160,33 +167,34 @@ impl Jobs {
         });
     }
 
-    /// Jobs that run here, and those whose results are told again: what a controller must not give up.
+    /// Returns the IDs of the running jobs and of those whose results will be sent again. A controller must not give
+    /// these jobs up.
     #[must_use]
     pub fn known(&self) -> Vec<bytes::Bytes> {
         let table = self.table.lock();
         let running = table.running.keys().map(|job| job.as_bytes().to_vec().into());
-        let ended = table.results.iter().filter_map(|message| match &message.body {
+        let finished = table.results.iter().filter_map(|message| match &message.body {
             Some(agent_message::Body::Update(update)) => Some(update.job.clone()),
             _ => None,
         });
-        running.chain(ended).collect()
+        running.chain(finished).collect()
     }
 
-    /// A new control stream is up: results that may have been lost with the old one are told again.
+    /// Switches to a new control stream, and resends the results that may have been lost with the old one.
     pub fn attach(&self, outbox: mpsc::Sender<AgentMessage>) {
         let mut table = self.table.lock();
-        // The controllers make offers anew with each stream.
+        // The controllers repeat their offers on each new stream.
         table.accepted.clear();
         table.waiting.clear();
         for result in &table.results {
-            // The outbox is as long as the list of results.
+            // The outbox can hold all retained results.
             let _ = outbox.try_send(result.clone());
         }
         table.outbox = Some(outbox);
     }
 
-    /// An offer, perhaps made again: accepted as soon as there is room for it. What runs of an older attempt was given up by
-    /// the controllers, and ends first.
+    /// Handles a new or repeated offer, which is accepted as soon as a slot is free. A running older attempt of the job
+    /// was given up by the controllers, so it is cancelled and must finish first.
     pub fn offered(&self, offer: JobOffer) {
         let Ok(job) = JobId::try_from(&offer.job[..]) else {
             return;
@@ -201,13 +209,13 @@ impl Jobs {
         let attempt = offer.attempt;
         if table.accepted.contains_key(&(job, attempt)) {
             drop(table);
-            // Its start may be on the way; or the answer was lost.
+            // The start message may be on its way, or the acceptance was lost, so send it again.
             return self.tell(update(job, attempt, job_update::What::Accepted(true)));
         }
         table.accepted.retain(|(other, _), _| *other != job);
-        let place = table.waiting.iter().position(|(other, _)| *other == job);
-        match place {
-            Some(place) => table.waiting[place].1 = offer,
+        let position = table.waiting.iter().position(|(other, _)| *other == job);
+        match position {
+            Some(position) => table.waiting[position].1 = offer,
             None if table.waiting.len() < WAITING_MAX => table.waiting.push_back((job, offer)),
             None => {}
         }
@@ -215,14 +223,14 @@ impl Jobs {
         self.accept_waiting();
     }
 
-    /// Accepts as many offers as there is room for.
+    /// Accepts as many waiting offers as there are free slots.
     fn accept_waiting(&self) {
         loop {
             let mut table = self.table.lock();
-            let Some(at) = slots::next_offer(&table) else {
+            let Some(position) = slots::next_offer(&table) else {
                 return;
             };
-            let Some((job, offer)) = table.waiting.remove(at) else {
+            let Some((job, offer)) = table.waiting.remove(position) else {
                 return;
             };
             let attempt = offer.attempt;
@@ -232,14 +240,14 @@ impl Jobs {
         }
     }
 
-    /// The cluster decided that it is ours: begin.
+    /// Starts an accepted job after the cluster has assigned it to this agent.
     pub fn started(&self, job: &[u8], attempt: u32) {
         let Ok(job) = JobId::try_from(job) else { return };
         let mut table = self.table.lock();
         let Some(offer) = table.accepted.remove(&(job, attempt)) else {
             return;
         };
-        // Limits that cannot be understood end the job before it does anything.
+        // Invalid limits make the job fail before it does any work, so the default is only a placeholder.
         let limits = host_limits::from_wire(offer.limits.clone()).unwrap_or_default();
         let context = JobContext::new(
             (job, attempt),
@@ -262,7 +270,7 @@ impl Jobs {
         tokio::spawn(self.clone().carry_out(context, offer));
     }
 
-    /// Someone else has it, or it is over.
+    /// Discards an accepted offer, because another agent got the job or the job is finished.
     pub fn dropped(&self, job: &[u8], attempt: u32) {
         if let Ok(job) = JobId::try_from(job) {
             self.table.lock().accepted.remove(&(job, attempt));
@@ -270,7 +278,7 @@ impl Jobs {
         }
     }
 
-    /// Asks a job to stop; one that was not started here yet never is.
+    /// Cancels a job. A job that has not started here yet never starts.
     pub fn cancel(&self, job: &[u8]) {
         let Ok(job) = JobId::try_from(job) else { return };
         let mut table = self.table.lock();
@@ -282,16 +290,16 @@ impl Jobs {
         }
     }
 
-    /// The limits of a job's source changed.
+    /// Applies new resource limits to a job after those of its source have changed.
     pub fn set_limits(&self, message: SetLimits) {
         let SetLimits { job, limits } = message;
         let Ok(job) = JobId::try_from(&job[..]) else {
             return;
         };
-        let wanted = match host_limits::from_wire(limits.clone()) {
-            Ok(wanted) => wanted,
-            Err(why) => {
-                return tracing::warn!(%job, why, "the new limits are invalid; keeping the previous ones");
+        let new_limits = match host_limits::from_wire(limits.clone()) {
+            Ok(new_limits) => new_limits,
+            Err(reason) => {
+                return tracing::warn!(%job, why = reason, "the new limits are invalid; keeping the previous ones");
             }
         };
         let mut table = self.table.lock();
@@ -304,13 +312,13 @@ impl Jobs {
         if let Some(limits) = running {
             tracing::info!(
                 %job,
-                bandwidth = wanted.bandwidth,
-                read_rate = wanted.read_rate,
-                cpu_weight = wanted.cpu_weight,
-                io_class = wanted.io.map(holdfast_core::IoClass::as_str),
+                bandwidth = new_limits.bandwidth,
+                read_rate = new_limits.read_rate,
+                cpu_weight = new_limits.cpu_weight,
+                io_class = new_limits.io.map(holdfast_core::IoClass::as_str),
                 "applying new limits"
             );
-            limits.set(&wanted);
+            limits.set(&new_limits);
         }
     }
 
@@ -323,17 +331,18 @@ impl Jobs {
             .for_each(|running| running.cancel.store(true, Ordering::Relaxed));
     }
 
-    /// Asks all to stop, and waits until they have, bounded by `patience`.
-    pub async fn stop(&self, patience: Duration) {
+    /// Cancels all jobs, and waits up to `timeout` for them to finish.
+    pub async fn stop(&self, timeout: Duration) {
         self.cancel_all();
         let all_ended = async {
             while !self.table.lock().running.is_empty() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let _ = tokio::time::timeout(patience, all_ended).await;
+        let _ = tokio::time::timeout(timeout, all_ended).await;
     }
 
+    /// Runs a job to completion, and reports its progress and result.
     async fn carry_out(self, context: JobContext, offer: JobOffer) {
         let span = tracing::info_span!("job", job = %context.job, attempt = context.attempt);
         context.begin_trace(&span, &offer);
@@ -366,14 +375,14 @@ impl Jobs {
         table.results.push_back(message);
     }
 
-    /// Takes a job off the table: what to say of its end, or nothing when the agent itself ends and
-    /// the job should be handed out again.
+    /// Removes a job from the table and returns the result to report. Returns `None` if the agent is shutting down and
+    /// the job should be offered again.
     fn settle(&self, context: &JobContext, result: JobResult) -> Option<JobResult> {
         let mut table = self.table.lock();
         table.running.remove(&context.job);
         let was_cancelled = table.cancelled.remove(&context.job);
         let is_interrupted = result.error_kind == ErrorKind::Interrupted.as_str();
-        // A cancelled job's session is closed, which its calls may have met before they were told.
+        // The session of a cancelled job is closed, which can make its calls fail before it notices the cancellation.
         let has_failed = result.state == "failed";
         match (is_interrupted, was_cancelled) {
             (_, true) if has_failed => Some(JobResult {
@@ -385,7 +394,7 @@ impl Jobs {
         }
     }
 
-    /// Tells progress until dropped.
+    /// Reports progress until the future is dropped.
     async fn report_progress(&self, context: &JobContext) {
         loop {
             tokio::select! {
@@ -397,11 +406,12 @@ impl Jobs {
         }
     }
 
+    /// Checks that a job may run, then runs it in the restore service or in this process.
     async fn execute(&self, context: &JobContext, offer: &JobOffer) -> JobResult {
-        if let Err(why) = host_limits::from_wire(offer.limits.clone()) {
+        if let Err(reason) = host_limits::from_wire(offer.limits.clone()) {
             return JobResult {
                 limits: Some(context.limits.in_force()),
-                ..failed(&AgentError::Invalid(format!("limits: {why}")))
+                ..failed(&AgentError::Invalid(format!("limits: {reason}")))
             };
         }
         let is_restore = matches!(
@@ -438,7 +448,7 @@ impl Jobs {
         result
             .findings
             .extend(sources::findings("warning", Vec::from_iter(warning)));
-        // As they were at its end: read after it.
+        // Read the limits after the job has run, so that the result shows their final values.
         JobResult {
             limits: Some(context.limits.in_force()),
             ..result
@@ -453,7 +463,8 @@ impl Jobs {
         }
     }
 
-    /// Sends what the stream can take now; progress may be lost, results are told again.
+    /// Queues a message if the outbox has space. Progress reports may be lost; results are sent again after a
+    /// reconnect.
     fn tell(&self, message: AgentMessage) {
         if let Some(outbox) = &self.table.lock().outbox {
             let _ = outbox.try_send(message);
@@ -461,43 +472,45 @@ impl Jobs {
     }
 }
 
-/// Progress never ends by itself.
+/// The result for the impossible case that progress reporting returns.
 fn unreachable_result() -> JobResult {
     failed(&AgentError::Internal("progress reporting stopped".into()))
 }
 
-fn update(job: JobId, attempt: u32, what: job_update::What) -> AgentMessage {
+fn update(job: JobId, attempt: u32, content: job_update::What) -> AgentMessage {
     let update = JobUpdate {
         job: job.as_bytes().to_vec().into(),
         attempt,
-        what: Some(what),
+        what: Some(content),
     };
     AgentMessage {
         body: Some(agent_message::Body::Update(update)),
     }
 }
 
-/// Does it in this process.
+/// Runs a job in this process. A backup holds `source_lock` while it runs.
 pub(crate) async fn execute(
     context: &JobContext,
     offer: &JobOffer,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    source_lock: Arc<tokio::sync::Mutex<()>>,
 ) -> JobResult {
-    let done = match &offer.work {
+    let outcome = match &offer.work {
         Some(job_offer::Work::Backup(work)) => match (source_of(offer), backup_work(work)) {
             (Ok(source), Ok(work)) => {
-                let _turn = turn.lock().await;
+                let _guard = source_lock.lock().await;
                 tracing::info!(%source, "backup started");
-                let done = backup::run(context, &source, work).await;
-                done.map_err(AgentError::or_interruption).map(|done| JobResult {
-                    state: if done.partial { "partial" } else { "succeeded" }.into(),
-                    snapshot: done.snapshot.as_bytes().to_vec().into(),
-                    stats: Some(done.stats),
-                    findings: sources::findings("warning", done.warnings)
-                        .chain(sources::findings("note", done.notes))
-                        .collect(),
-                    ..JobResult::default()
-                })
+                let outcome = backup::run(context, &source, work).await;
+                outcome
+                    .map_err(AgentError::or_interruption)
+                    .map(|outcome| JobResult {
+                        state: if outcome.partial { "partial" } else { "succeeded" }.into(),
+                        snapshot: outcome.snapshot.as_bytes().to_vec().into(),
+                        stats: Some(outcome.stats),
+                        findings: sources::findings("warning", outcome.warnings)
+                            .chain(sources::findings("note", outcome.notes))
+                            .collect(),
+                        ..JobResult::default()
+                    })
             }
             (Err(error), _) | (_, Err(error)) => Err(error),
         },
@@ -535,7 +548,7 @@ pub(crate) async fn execute(
             "this agent does not support that kind of job; upgrade it".into(),
         )),
     };
-    match done {
+    match outcome {
         Ok(result) => {
             let stats = result.stats.as_ref();
             tracing::info!(

@@ -1,4 +1,5 @@
-//! `join`: turns a token into an identity, the vault's keys and a configuration.
+//! Implements `join`, which exchanges a token for an identity and the vault's keys, and writes an initial
+//! configuration.
 
 use crate::{
     error::{AgentError, Result},
@@ -23,26 +24,27 @@ use std::{
     time::Duration,
 };
 
-/// How long a host that joins tries while connections break.
+/// How long a join is retried while connections keep breaking.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What `join` was asked to do.
+/// The arguments of `join`.
 #[derive(Debug)]
 pub struct Join {
-    /// The token's file, or `-`.
+    /// The token file, or `-` for standard input.
     pub token_file: PathBuf,
-    /// What may be backed up.
+    /// The directories that may be backed up.
     pub allow: Vec<PathBuf>,
-    /// The configuration to write unless it exists.
+    /// The configuration file, which is written unless it exists.
     pub config: PathBuf,
-    /// Where to keep identity and keys.
+    /// The directory for the identity and the keys.
     pub state_dir: PathBuf,
 }
 
-/// Joins the cluster. Says whether the configuration was written (or existed already).
+/// Joins the cluster. Returns the membership, and whether the configuration file was written (false if it already
+/// existed).
 ///
 /// # Errors
-/// When the token is refused or used, the controllers are away, or this host has joined already.
+/// If the token is rejected or already used, the controllers are unreachable, or this host has already joined.
 pub async fn join(request: &Join) -> Result<(Membership, bool)> {
     let token = JoinToken::load(&request.token_file)?;
     let Some((vault, vault_name)) = token.vault.clone() else {
@@ -60,17 +62,17 @@ pub async fn join(request: &Join) -> Result<(Membership, bool)> {
     durable::create_private_dir(&request.state_dir)?;
     durable::create_private_dir(&layout.identity())?;
     let key = TlsKey::generate()?;
-    let asked = JoinRequest {
+    let join_request = JoinRequest {
         join_auth: token.join_auth().to_vec().into(),
         name: token.name.to_string(),
         csr_der: key.certificate_request()?.into(),
         version: env!("CARGO_PKG_VERSION").into(),
         controller: None,
     };
-    let (answer, root) = ask(&token, asked).await?;
-    let chain = answer.chain_der.iter().map(|der| der.to_vec()).collect();
+    let (response, root) = ask(&token, join_request).await?;
+    let chain = response.chain_der.iter().map(|der| der.to_vec()).collect();
     let tls = TlsIdentity::from_der_chain(chain, key)?;
-    let keys = VaultKeys::decode(&token.unwrap(&answer.wrapped_vault)?)?;
+    let keys = VaultKeys::decode(&token.unwrap(&response.wrapped_vault)?)?;
     if keys.vault() != vault {
         return Err(AgentError::Invalid(
             "the received keys do not belong to the token's vault".into(),
@@ -93,18 +95,18 @@ pub async fn join(request: &Join) -> Result<(Membership, bool)> {
     )?;
     durable::write(&layout.root(), pem::encode_certificate(&root).as_bytes(), private)?;
     tls.save(&layout.tls())?;
-    // Last: its presence says that the rest is there.
+    // Written last, because its presence shows that all other files exist.
     let text = serde_json::to_vec_pretty(&membership).map_err(|e| AgentError::Internal(e.to_string()))?;
     durable::write(&layout.membership(), &text, private)?;
     let written = write_config(request)?;
     Ok((membership, written))
 }
 
-/// Asks the controllers, again where the connection breaks: they have few places for hosts without a certificate, and many may join
-/// at once.
+/// Sends the join request, and retries if the connection breaks. The controllers accept only a few connections from
+/// hosts without a certificate, and many hosts may join at once.
 async fn ask(token: &JoinToken, request: JoinRequest) -> Result<(JoinResponse, CertificateDer<'static>)> {
     let mut backoff = Backoff::within(PATIENCE);
-    let mut is_broken = false;
+    let mut has_lost_connection = false;
     loop {
         let (connection, root) = connect_join(
             &token.addresses,
@@ -114,12 +116,12 @@ async fn ask(token: &JoinToken, request: JoinRequest) -> Result<(JoinResponse, C
         )
         .await
         .map_err(|error| explain_loopback(error.into(), token))?;
-        let answer = AgentServiceClient::new(connection).join(request.clone()).await;
-        let fault = match answer.map_err(Fault::from) {
-            Ok(answer) => return Ok((answer.into_inner(), root)),
+        let response = AgentServiceClient::new(connection).join(request.clone()).await;
+        let fault = match response.map_err(Fault::from) {
+            Ok(response) => return Ok((response.into_inner(), root)),
             Err(fault) => fault,
         };
-        if is_broken && fault.kind == ErrorKind::Unauthenticated {
+        if has_lost_connection && fault.kind == ErrorKind::Unauthenticated {
             let text = "the connection was lost while this host was joining: the token has been used, but no response \
                  was received";
             let hint = format!(
@@ -128,37 +130,38 @@ async fn ask(token: &JoinToken, request: JoinRequest) -> Result<(JoinResponse, C
             );
             return Err(Fault::new(fault.kind, text).with_hint(hint).into());
         }
-        is_broken |= !fault.is_answer;
+        has_lost_connection |= !fault.is_answer;
         if !backoff.retry_after(&fault).await {
             return Err(fault.into());
         }
     }
 }
 
-/// A token of a controller that listens on loopback is useless on any other host.
+/// Adds a hint if the token has only loopback addresses, which makes it useless on any other host.
 fn explain_loopback(mut fault: Fault, token: &JoinToken) -> Fault {
     if fault.kind == ErrorKind::Unavailable && are_loopback(&token.addresses) {
-        let before = fault.hint.map(|hint| format!("{hint}. ")).unwrap_or_default();
+        let existing_hint = fault.hint.map(|hint| format!("{hint}. ")).unwrap_or_default();
         fault.hint = Some(format!(
-            "{before}The token has only a loopback address. If the controller is on another host, set `listen` in its \
+            "{existing_hint}The token has only a loopback address. If the controller is on another host, set `listen` in its \
              controller.toml, restart it, run `holdfastctl address add HOST:PORT`, and create a new token"
         ));
     }
     fault
 }
 
-/// Deletes the file of a token that was used, and says what became of it. With what controllers keep until the token's time is over,
-/// it would still open the vault's keys.
+/// Deletes the file of a used token, and returns a message about the outcome. Until the token expires, it could still
+/// decrypt the vault's keys together with data that the controllers keep.
 #[must_use]
 pub fn remove_token(path: &Path) -> Option<String> {
-    let shown = path.display();
-    // Not what only stands for something else: a pipe, standard input, a link to a secret of a service.
-    let about = std::fs::symlink_metadata(path).ok()?;
-    if about.is_file() && std::fs::remove_file(path).is_ok() {
-        return Some(format!("deleted the used token file {shown}"));
+    let display_path = path.display();
+    // Delete only a regular file, and not a pipe, standard input or a link to a service's secret.
+    let metadata = std::fs::symlink_metadata(path).ok()?;
+    if metadata.is_file() && std::fs::remove_file(path).is_ok() {
+        return Some(format!("deleted the used token file {display_path}"));
     }
-    let stays = std::fs::metadata(path).is_ok_and(|about| about.is_file());
-    stays.then(|| format!("the used token file {shown} was not deleted: delete it and any copies"))
+    let file_remains = std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file());
+    file_remains
+        .then(|| format!("the used token file {display_path} was not deleted: delete it and any copies"))
 }
 
 fn write_config(request: &Join) -> Result<bool> {
@@ -188,7 +191,7 @@ fn write_config(request: &Join) -> Result<bool> {
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty())
     {
-        // A controller on the same host has its configuration there, too, and another user.
+        // A controller on the same host keeps its configuration in this directory too, and runs as another user.
         holdfast_core::make_shared_dir(parent, 0o755).map_err(AgentError::io("create", parent))?;
     }
     durable::create(&request.config, text.as_bytes(), 0o644)?;

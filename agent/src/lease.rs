@@ -1,4 +1,5 @@
-//! Leases of sessions, renewed over a connection of their own: behind a pack on a slow line a sign of life would come too late.
+//! Renews the leases of sessions. Renewals use a dedicated connection, because one that is queued behind a pack on a
+//! slow link would arrive too late.
 
 use crate::{remote::data_client, state::State};
 use holdfast_core::ErrorKind;
@@ -16,10 +17,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Longest wait for one answer, and between attempts when none comes.
+/// Timeout for one renewal, and the maximum pause after a failed one.
 const ATTEMPT: Duration = Duration::from_secs(5);
 
-/// Since when the requests that keep a session open have failed.
+/// Tracks how long the requests that keep a session open have been failing.
 #[derive(Clone, Default)]
 pub(crate) struct Outage(Arc<Mutex<Option<Instant>>>);
 
@@ -30,28 +31,28 @@ impl Outage {
         *since = has_failed.then(|| since.unwrap_or_else(Instant::now));
     }
 
-    /// Zero if the last request succeeded.
+    /// Returns how long requests have been failing; zero if the last one succeeded.
     pub fn duration(&self) -> Duration {
         self.0.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
-/// Renews a lease until aborted; sets `over` when it is lost.
+/// Spawns a task that renews a lease until it is aborted. The task sets `lost` if the lease is lost.
 pub(crate) fn renew(
     state: Arc<State>,
     tls: ClientTls,
     session: SessionRef,
     ttl: Duration,
-    over: Arc<AtomicBool>,
+    lost: Arc<AtomicBool>,
     outage: Outage,
 ) -> tokio::task::JoinHandle<()> {
-    let every = (ttl / 3).max(Duration::from_millis(100));
+    let interval = (ttl / 3).max(Duration::from_millis(100));
     tokio::spawn(async move {
         let mut connection = None;
-        let mut pause = every;
+        let mut pause = interval;
         loop {
             tokio::time::sleep(pause).await;
-            pause = every;
+            pause = interval;
             let renewed = renew_once(&state, &tls, &session, &mut connection).await;
             outage.record(renewed.is_err());
             let Err(fault) = renewed else {
@@ -59,12 +60,12 @@ pub(crate) fn renew(
             };
             tracing::warn!(%fault, "the lease was not renewed");
             if matches!(fault.kind, ErrorKind::Fenced | ErrorKind::Denied) {
-                over.store(true, Ordering::Relaxed);
+                lost.store(true, Ordering::Relaxed);
                 return;
             }
-            // A connection that a firewall forgot carries nothing any more, and nobody says so.
+            // Reconnect, because a firewall may have silently dropped the connection.
             connection = None;
-            pause = every.min(ATTEMPT);
+            pause = interval.min(ATTEMPT);
         }
     })
 }

@@ -1,5 +1,5 @@
-//! The agent: one process per host, which reads what its configuration allows, turns it into
-//! sealed packs and hands them to the controllers.
+//! The Holdfast agent, which runs as one process per host. It reads the data that its configuration allows, turns it
+//! into encrypted packs and uploads them to the controllers.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

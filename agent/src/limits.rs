@@ -1,5 +1,5 @@
-//! What a job may take of this host: two rates, and the priority of its worker threads. Everything can change
-//! while the job runs, and what is in force is read back, not remembered.
+//! The resource limits of a job: its network and read rates, and the CPU and I/O priority of its worker threads. All of
+//! them can change while the job runs. The limits in force are read back instead of being assumed from the request.
 
 mod bucket;
 mod priority;
@@ -18,9 +18,9 @@ use tokio::sync::Notify;
 /// The limits of one job.
 #[derive(Debug, Default)]
 pub struct JobLimits {
-    /// What leaves this host, or comes to it for a restore.
+    /// The limit on network traffic: uploads, or the downloads of a restore.
     pub send: Rate,
-    /// What is read from files.
+    /// The limit on reading files.
     pub read: Rate,
     state: Mutex<State>,
     changed: Notify,
@@ -30,35 +30,35 @@ pub struct JobLimits {
 struct State {
     asked: HostLimits,
     workers: Vec<Worker>,
-    /// What was refused when the limits were last applied.
+    /// The errors from the last time that the limits were applied.
     refused: Vec<String>,
-    /// What was read last while there were threads.
+    /// The priorities that were last read while worker threads existed.
     last: Found,
 }
 
-/// A worker thread and how it began.
+/// A worker thread and its original priorities.
 #[derive(Debug)]
 struct Worker {
     thread: Pid,
     nice: i32,
-    /// Read before it is changed for the first time.
+    /// The original I/O class, read before it is first changed.
     io: Option<IoClass>,
 }
 
-/// What the kernel says of the worker threads.
+/// The priorities that the kernel reports for the worker threads.
 #[derive(Debug, Clone, Default)]
 struct Found {
     threads: usize,
-    /// Of the most favoured one.
+    /// The nice value of the thread with the highest priority.
     nice: i32,
-    /// When it was last applied; none as long as it never was.
+    /// The I/O class as it was read back when it was last set; `None` if it was never set.
     io: Option<IoClass>,
-    /// Threads that are not as they should be.
+    /// A message about a thread whose nice value differs from the requested one.
     stray: Option<String>,
 }
 
 impl JobLimits {
-    /// Limits from the job's beginning on.
+    /// Creates the limits with which a job starts.
     #[must_use]
     pub fn new(limits: &HostLimits) -> Self {
         let new = Self::default();
@@ -66,7 +66,7 @@ impl JobLimits {
         new
     }
 
-    /// Other limits from now on, for what runs too.
+    /// Replaces the limits, including those of running threads.
     pub fn set(&self, limits: &HostLimits) {
         let mut state = self.state.lock();
         state.asked = *limits;
@@ -78,33 +78,33 @@ impl JobLimits {
         self.changed.notify_one();
     }
 
-    /// Returns after the limits were set anew.
+    /// Waits until the limits have been set again.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// The calling thread works for the job until the guard is dropped.
+    /// Registers the calling thread as a worker of the job until the guard is dropped.
     #[must_use]
     pub fn enter(&self) -> Working<'_> {
         let thread = gettid();
         let mut state = self.state.lock();
         match nice_of(thread) {
             Ok(nice) => {
-                let new = state.workers.len();
+                let first_new = state.workers.len();
                 state.workers.push(Worker {
                     thread,
                     nice,
                     io: None,
                 });
-                state.apply(new);
+                state.apply(first_new);
             }
-            Err(why) => state.refuse(why),
+            Err(error) => state.refuse(error),
         }
         drop(state);
         Working { limits: self, thread }
     }
 
-    /// What holds now.
+    /// Returns the limits that are currently in effect.
     #[must_use]
     pub fn in_force(&self) -> LimitsInForce {
         let mut state = self.state.lock();
@@ -112,11 +112,11 @@ impl JobLimits {
             threads,
             nice,
             io,
-            stray,
+            stray: mismatch,
         } = state.look();
         let mut warnings = state.refused.clone();
         if warnings.is_empty() {
-            warnings.extend(stray);
+            warnings.extend(mismatch);
         }
         LimitsInForce {
             asked: Some(host_limits::to_wire(&state.asked)),
@@ -133,18 +133,18 @@ impl JobLimits {
 }
 
 impl State {
-    /// Gives the workers from that one on what is asked, and reads back.
+    /// Applies the requested priorities to the workers from index `from` on, and reads them back.
     fn apply(&mut self, from: usize) {
-        let asked = self.asked;
-        for at in from..self.workers.len() {
-            let Worker { thread, nice, .. } = self.workers[at];
-            let wanted = asked.cpu_weight.map_or(nice, nice_of_weight);
-            if let Err(why) = set_nice(thread, wanted) {
-                self.refuse(why);
+        let requested = self.asked;
+        for index in from..self.workers.len() {
+            let Worker { thread, nice, .. } = self.workers[index];
+            let wanted = requested.cpu_weight.map_or(nice, nice_of_weight);
+            if let Err(error) = set_nice(thread, wanted) {
+                self.refuse(error);
             }
         }
-        if let Err(why) = self.apply_io(from) {
-            self.refuse(why);
+        if let Err(error) = self.apply_io(from) {
+            self.refuse(error);
         }
         let _ = self.look();
     }
@@ -155,23 +155,23 @@ impl State {
             return Ok(());
         };
         let threads: Vec<Pid> = workers.iter().map(|worker| worker.thread).collect();
-        // All threads begin alike, as the agent was started.
+        // All threads start with the agent's own I/O class, so the first one represents them all.
         let wanted = match (self.asked.io, first.io) {
-            (Some(asked), Some(_)) => asked,
-            (Some(asked), None) => {
+            (Some(requested), Some(_)) => requested,
+            (Some(requested), None) => {
                 for (worker, class) in workers.iter_mut().zip(io_of(&threads)?) {
                     worker.io.get_or_insert(class);
                 }
-                asked
+                requested
             }
-            (None, Some(began)) => began,
+            (None, Some(original)) => original,
             (None, None) => return Ok(()),
         };
         self.last.io = set_io(&threads, wanted)?.first().copied();
         Ok(())
     }
 
-    /// Told once, though every thread meets it.
+    /// Records and logs an error once, although every thread may encounter it.
     fn refuse(&mut self, why: String) {
         if !self.refused.contains(&why) && self.refused.len() < LIMIT_WARNINGS_MAX {
             tracing::warn!(why, "cannot apply a limit");
@@ -179,9 +179,9 @@ impl State {
         }
     }
 
-    /// Reads nice values back; what was read last when no thread works.
+    /// Reads the workers' nice values. Returns the previous result if no worker is running.
     fn look(&mut self) -> Found {
-        let mut found = Found {
+        let mut observed = Found {
             io: self.last.io,
             ..Found::default()
         };
@@ -191,21 +191,21 @@ impl State {
             };
             let wanted = self.asked.cpu_weight.map_or(worker.nice, nice_of_weight);
             if nice != wanted {
-                found.stray = Some(format!("a thread runs at nice {nice} instead of {wanted}"));
+                observed.stray = Some(format!("a thread runs at nice {nice} instead of {wanted}"));
             }
-            if found.threads == 0 || nice < found.nice {
-                found.nice = nice;
+            if observed.threads == 0 || nice < observed.nice {
+                observed.nice = nice;
             }
-            found.threads += 1;
+            observed.threads += 1;
         }
-        if found.threads > 0 {
-            self.last = found;
+        if observed.threads > 0 {
+            self.last = observed;
         }
         self.last.clone()
     }
 }
 
-/// A thread at work.
+/// Keeps a thread registered as a worker of a job until it is dropped.
 #[derive(Debug)]
 pub struct Working<'l> {
     limits: &'l JobLimits,
@@ -243,17 +243,17 @@ mod tests {
             (before.threads, before.bandwidth, before.read_rate),
             (0, 1 << 20, 0)
         );
-        let (ready, begun) = mpsc::sync_channel(1);
-        let (end, ended) = mpsc::sync_channel::<()>(1);
+        let (ready, ready_rx) = mpsc::sync_channel(1);
+        let (stop_tx, stop_rx) = mpsc::sync_channel::<()>(1);
         let worker = {
             let job = Arc::clone(&job);
             std::thread::spawn(move || {
-                let _working = job.enter();
+                let _worker_guard = job.enter();
                 ready.send(()).unwrap();
-                let _ = ended.recv();
+                let _ = stop_rx.recv();
             })
         };
-        begun.recv().unwrap();
+        ready_rx.recv().unwrap();
         let first = job.in_force();
         assert_eq!((first.threads, first.nice, first.cpu_weight), (1, 3, 51));
         assert_eq!((first.io_class.as_str(), first.io_priority), ("best-effort", 6));
@@ -264,8 +264,8 @@ mod tests {
             (19, "idle", 0)
         );
         assert_eq!(second.warnings, Vec::<String>::new());
-        drop(end);
+        drop(stop_tx);
         worker.join().unwrap();
-        assert_eq!(job.in_force(), second, "what was read last stays");
+        assert_eq!(job.in_force(), second, "the last observed values are kept");
     }
 }

@@ -21,10 +21,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause before a failed watch is set up again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
-/// The most sources that are watched. Each needs an inotify instance, of which a user has 128 by default.
+/// Maximum number of watched sources. Each needs an inotify instance, of which a user has 128 by default.
 const SOURCES_MAX: usize = 64;
 
-/// The watched sources of this agent, by their own names.
+/// The watched sources of this agent, by source name.
 #[derive(Default)]
 pub(crate) struct Watches(Mutex<BTreeMap<String, Watch>>);
 
@@ -106,7 +106,7 @@ async fn follow(
         let started = blocking(move || {
             let delay = holdfast_policy::millis(&spec.on_change)
                 .ok_or_else(|| AgentError::Invalid(format!("{:?} is not a duration", spec.on_change)))?;
-            // Taken first, so that a replacement during the walk is noticed.
+            // Record the identities first, so that a root that is replaced during the walk is noticed.
             let roots = identities(&spec.roots);
             Ok((
                 Watcher::start(&spec, &config)?,

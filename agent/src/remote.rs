@@ -1,4 +1,4 @@
-//! What the engine needs from the other side, and that side over gRPC.
+//! The backup engine's interface to the controllers, and its gRPC implementation.
 
 use crate::{
     error::{AgentError, Result},
@@ -22,47 +22,47 @@ use std::{
 use tokio::runtime::Handle;
 use tonic::Code;
 
-/// The store behind a session, as the engine's threads call it: plain blocking calls.
+/// The store of a backup session. The engine's threads call these blocking methods.
 pub trait Remote: Send + Sync {
-    /// For each id, whether the controllers hold it. A hint.
+    /// Returns, for each ID, whether the controllers have the chunk. The result is only a hint.
     ///
     /// # Errors
-    /// When no answer can be had.
+    /// If the request fails.
     fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>>;
-    /// Blobs by id, as stored; `None` for what is not there.
+    /// Fetches blobs in their stored form; `None` for each one that is missing.
     ///
     /// # Errors
-    /// When no answer can be had.
+    /// If the request fails.
     fn fetch(&self, ids: &[ChunkId]) -> Result<Vec<Option<Bytes>>>;
-    /// Takes a finished pack; returns once it is durable and registered.
+    /// Uploads a finished pack, and returns once it is durable and registered.
     ///
     /// # Errors
-    /// When the pack was refused or could not be sent after the bounded number of tries.
+    /// If the pack is rejected, or cannot be sent within the retry limit.
     fn upload(&self, pack: PackId, bytes: Bytes) -> Result<()>;
 }
 
-/// How long a call goes on before it is seen that the run was cancelled.
+/// How often a pending call checks for cancellation.
 const CANCEL_LOOK: Duration = Duration::from_millis(100);
 
-/// A session at the controllers.
+/// A backup session on the controllers, accessed over gRPC.
 pub struct GrpcRemote {
     handle: Handle,
     connections: Vec<Connection>,
     next: AtomicUsize,
     session: SessionRef,
     vault: VaultId,
-    /// Set when nothing was stored yet: every query would say no.
+    /// Set if nothing has been stored yet, so that deduplication queries can be skipped.
     nothing_known: bool,
     limits: Arc<JobLimits>,
     cancel: Arc<AtomicBool>,
-    /// How long controllers may be away before a call fails.
+    /// How long the controllers may be unreachable before a call fails.
     interruption: Duration,
     pause_max: Duration,
 }
 
 impl GrpcRemote {
-    /// Calls go round over `connections`, from threads outside the runtime of `handle`. Packs are sent as fast as
-    /// `limits` says; `cancel` ends every call.
+    /// Creates a client that uses `connections` in round-robin order. Call it from threads outside the runtime of
+    /// `handle`. `limits` throttles uploads, and `cancel` aborts every call.
     #[must_use]
     pub fn new(
         handle: Handle,
@@ -87,7 +87,7 @@ impl GrpcRemote {
         }
     }
 
-    /// Calls fail when controllers are away for longer than that.
+    /// Sets how long the controllers may be unreachable before a call fails.
     #[must_use]
     pub fn within(mut self, interruption: Duration) -> Self {
         self.interruption = interruption;
@@ -101,11 +101,11 @@ impl GrpcRemote {
     }
 
     fn client(&self) -> DataServiceClient<Connection> {
-        let at = self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len();
-        data_client(self.connections[at].clone())
+        let index = self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len();
+        data_client(self.connections[index].clone())
     }
 
-    /// Runs a call, again after a pause while the controllers are away.
+    /// Runs a call, retrying with backoff while the controllers are unreachable.
     fn retry<T>(
         &self,
         mut call: impl AsyncFnMut(DataServiceClient<Connection>) -> std::result::Result<T, Fault>,
@@ -116,7 +116,7 @@ impl GrpcRemote {
                 let mut backoff = Backoff::within(self.interruption).at_most(self.pause_max);
                 loop {
                     match call(self.client()).await {
-                        Ok(answer) => return Ok(answer),
+                        Ok(response) => return Ok(response),
                         Err(fault) => {
                             tracing::info!(error = %fault, "a request to the controller failed");
                             if !backoff.retry_after(&fault).await {
@@ -138,7 +138,7 @@ impl GrpcRemote {
         })
     }
 
-    /// How much of a pack has arrived in an attempt that broke off.
+    /// Returns how many bytes of a pack the controller received in an interrupted attempt.
     async fn arrived(
         &self,
         client: &mut DataServiceClient<Connection>,
@@ -151,10 +151,10 @@ impl GrpcRemote {
             len: len as u64,
         };
         match client.get_upload_state(request).await {
-            Ok(answer) => {
-                Ok(usize::try_from(answer.into_inner().arrived).map_or(0, |arrived| arrived.min(len)))
+            Ok(response) => {
+                Ok(usize::try_from(response.into_inner().arrived).map_or(0, |arrived| arrived.min(len)))
             }
-            // An older controller keeps nothing.
+            // Older controllers do not keep partial uploads.
             Err(status) if status.code() == Code::Unimplemented => Ok(0),
             Err(status) => Err(status.into()),
         }
@@ -167,7 +167,7 @@ impl GrpcRemote {
     }
 }
 
-/// A data client with our message bounds.
+/// Creates a data client with Holdfast's message size limits.
 #[must_use]
 pub fn data_client(connection: Connection) -> DataServiceClient<Connection> {
     DataServiceClient::new(connection)
@@ -190,14 +190,14 @@ impl Remote for GrpcRemote {
                 session: Some(self.session.clone()),
                 ids: concat(ids),
             };
-            let answer =
+            let response =
                 self.retry(async |mut client| Ok(client.query(request.clone()).await?.into_inner()))?;
-            if answer.known.len() < ids.len().div_ceil(8) {
+            if response.known.len() < ids.len().div_ceil(8) {
                 return Err(AgentError::Internal(
                     "a query returned fewer results than requested".into(),
                 ));
             }
-            all.extend((0..ids.len()).map(|i| answer.known[i / 8] >> (i % 8) & 1 == 1));
+            all.extend((0..ids.len()).map(|i| response.known[i / 8] >> (i % 8) & 1 == 1));
         }
         Ok(all)
     }
@@ -260,18 +260,18 @@ impl Remote for GrpcRemote {
     }
 }
 
-/// A pack's bytes in frames, each once the limit lets it go.
-fn paced(bytes: Bytes, pace: Arc<JobLimits>) -> impl Stream<Item = UploadFrame> + Send {
-    futures::stream::unfold((bytes, pace), async |(mut bytes, pace)| {
+/// Splits a pack into frames, and yields them at the rate that the bandwidth limit allows.
+fn paced(bytes: Bytes, job_limits: Arc<JobLimits>) -> impl Stream<Item = UploadFrame> + Send {
+    futures::stream::unfold((bytes, job_limits), async |(mut bytes, job_limits)| {
         if bytes.is_empty() {
             return None;
         }
-        let len = pace.send.piece(limits::FRAME_LEN).min(bytes.len());
+        let len = job_limits.send.piece(limits::FRAME_LEN).min(bytes.len());
         let data = bytes.split_to(len);
-        pace.send.paid(len).await;
+        job_limits.send.paid(len).await;
         let frame = UploadFrame {
             body: Some(upload_frame::Body::Data(data)),
         };
-        Some((frame, (bytes, pace)))
+        Some((frame, (bytes, job_limits)))
     })
 }

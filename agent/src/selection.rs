@@ -1,4 +1,5 @@
-//! What a source selects: roots, rules of what is left out, mounts, and what is never read.
+//! Determines which files a source backs up: its roots, its exclude rules, the mounts below the roots, and the
+//! directories that are never read.
 
 mod excludes;
 pub mod git;
@@ -23,42 +24,42 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Most roots of one source.
+/// Maximum number of roots of one source.
 pub(crate) const ROOTS_MAX: usize = 1024;
 
-/// One root, opened.
+/// An opened root: a directory or single file that becomes one tree of the snapshot.
 #[derive(Debug)]
 pub struct Root {
-    /// What its tree is called in the snapshot: an absolute path, on this host or of our own making.
+    /// The tree's name in the snapshot. It is an absolute path, either on this host or chosen by the agent.
     pub path: Vec<u8>,
-    /// The directory, or the file's parent.
+    /// The root directory, or the parent directory if the root is a single file.
     pub dir: OwnedFd,
-    /// The file's name in it, when the root is a single file.
+    /// The file's name in `dir`, if the root is a single file.
     pub file: Option<Vec<u8>>,
-    /// What it is.
+    /// The root's metadata.
     pub stat: Stat,
-    /// What of it is read, and how.
+    /// The rules for which entries are read, and how.
     pub rules: Rules,
     mounts: MountPoints,
 }
 
 impl Root {
-    /// Opens a directory as the tree of that name. Whether it may be read here is for the caller to check.
+    /// Opens `dir` as the root of the tree `name`. The caller must check that `agent.toml` allows reading it.
     ///
     /// # Errors
-    /// `Io` when it cannot be opened as a directory, `Invalid` when it holds no data.
+    /// `Io` if it cannot be opened as a directory; `Invalid` if it is on a pseudo file system.
     pub fn at(name: &str, dir: &Path, rules: Rules) -> Result<Self> {
         let opened =
             rustix::fs::open(dir, AS_DIR, Mode::empty()).map_err(AgentError::io("open root", dir))?;
         Self::of(name, &opened, dir, rules)
     }
 
-    /// The same of a directory that is open; errors name `shown`.
-    pub(crate) fn of(name: &str, dir: &OwnedFd, shown: &Path, rules: Rules) -> Result<Self> {
-        // With a place of its own where it is listed.
+    /// Creates a root from a directory that is already open. `display_path` appears in errors.
+    pub(crate) fn of(name: &str, dir: &OwnedFd, display_path: &Path, rules: Rules) -> Result<Self> {
+        // Open the directory again, so that this descriptor has its own listing position.
         let dir = rustix::fs::openat(dir, ".", AS_DIR, Mode::empty())
-            .map_err(AgentError::io("open root", shown))?;
-        let stat = look(&dir, shown)?;
+            .map_err(AgentError::io("open root", display_path))?;
+        let stat = look(&dir, display_path)?;
         Ok(Self {
             path: name.as_bytes().to_vec(),
             dir,
@@ -73,32 +74,32 @@ impl Root {
 /// A root that cannot be opened.
 #[derive(Debug)]
 pub struct MissingRoot {
-    /// As the source's settings have it.
+    /// The path as written in the source's settings.
     pub path: PathBuf,
-    /// What the system says.
+    /// The operating system's error.
     pub reason: std::io::Error,
 }
 
-/// What a run reads.
+/// The files that a backup run reads.
 #[derive(Debug)]
 pub struct Selection {
-    /// The roots that are there, in the order of the source's settings.
+    /// The roots that could be opened, in the order of the source's settings.
     pub roots: Vec<Root>,
-    /// The others.
+    /// The roots that could not be opened.
     pub missing: Vec<MissingRoot>,
     patterns: Patterns,
     cross_mounts: bool,
-    /// (device, inode) of directories that are never read: our own state.
+    /// The device and inode of each of the agent's own state directories, which are never read.
     own: Vec<(u64, u64)>,
 }
 
 impl Selection {
-    /// Checks a source's settings against what this agent allows, and opens its roots.
+    /// Checks a source's settings against the allowed directories, and opens its roots. `own_dirs` are never read.
     ///
     /// # Errors
-    /// `NotAllowed` for a root outside `allow`; `Invalid` for rules that do not parse; `Io` when no
-    /// root can be opened.
-    pub fn open(spec: &FilesSpec, allow: &[PathBuf], own: &[PathBuf]) -> Result<Self> {
+    /// `NotAllowed` for a root outside `allow`; `Invalid` for exclude rules that cannot be parsed; `Io` if no root can
+    /// be opened.
+    pub fn open(spec: &FilesSpec, allow: &[PathBuf], own_dirs: &[PathBuf]) -> Result<Self> {
         if spec.roots.is_empty() || spec.roots.len() > ROOTS_MAX {
             return Err(AgentError::Invalid(format!(
                 "a file source must have 1 to {ROOTS_MAX} roots"
@@ -118,7 +119,7 @@ impl Selection {
         if roots.is_empty() {
             return Err(all_missing(missing));
         }
-        // Behind the opening, at which automounters mount.
+        // Read the mount table after opening the roots, because opening triggers automounts.
         let mounts = MountTable::read();
         for (root, real) in &mut roots {
             root.mounts = mounts.below(real);
@@ -128,23 +129,24 @@ impl Selection {
             missing,
             patterns,
             cross_mounts: spec.cross_mounts,
-            own: places(own),
+            own: places(own_dirs),
         })
     }
 
-    /// These roots, over all mounts; `own` is never read.
+    /// Selects the given roots, including all mounts below them. `own_dirs` are never read.
     #[must_use]
-    pub fn of_roots(roots: Vec<Root>, own: &[PathBuf]) -> Self {
+    pub fn of_roots(roots: Vec<Root>, own_dirs: &[PathBuf]) -> Self {
         Self {
             roots,
             missing: Vec::new(),
             patterns: Patterns::default(),
             cross_mounts: true,
-            own: places(own),
+            own: places(own_dirs),
         }
     }
 
-    /// Exclude patterns that had no effect so far. None are named while a root is missing: they may be meant for that.
+    /// Returns the exclude patterns that have had no effect so far. Returns none while a root is missing, because they
+    /// may be meant for that root.
     #[must_use]
     pub fn unused_excludes(&self) -> Vec<&str> {
         if self.missing.is_empty() {
@@ -155,7 +157,7 @@ impl Selection {
     }
 }
 
-/// Devices and inodes of those directories that are there.
+/// Returns the device and inode of each directory that exists.
 fn places(dirs: &[PathBuf]) -> Vec<(u64, u64)> {
     dirs.iter()
         .filter_map(|path| rustix::fs::stat(path).ok())
@@ -163,7 +165,8 @@ fn places(dirs: &[PathBuf]) -> Vec<(u64, u64)> {
         .collect()
 }
 
-/// Why nothing can be backed up: what is wrong with the first root, and that the others are no better.
+/// Builds the error for a source without any usable root. It gives the first root's error and the number of other
+/// failed roots.
 fn all_missing(missing: Vec<MissingRoot>) -> AgentError {
     let others = missing.len().saturating_sub(1);
     let Some(MissingRoot { path, reason }) = missing.into_iter().next() else {
@@ -190,19 +193,19 @@ fn all_missing(missing: Vec<MissingRoot>) -> AgentError {
     }
 }
 
-/// Opens a root, and says where it really is.
+/// Opens a root. Also returns its path with symbolic links resolved.
 fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root, PathBuf)> {
     let path = Path::new(root);
-    let plain = path.is_absolute()
+    let is_plain = path.is_absolute()
         && path
             .components()
             .all(|c| !matches!(c, std::path::Component::ParentDir));
-    if !plain {
+    if !is_plain {
         return Err(AgentError::Invalid(format!(
             "root {root:?}: use an absolute path without '..'"
         )));
     }
-    // Links in the root's own path are followed once, here; what they lead to must be allowed too.
+    // Symbolic links in the root's own path are followed once, here. Their target must also be allowed.
     let real = path.canonicalize().map_err(AgentError::io("open root", path))?;
     check_allowed(&real, allow)?;
     let stat = rustix::fs::stat(&real).map_err(AgentError::io("open root", path))?;
@@ -213,22 +216,22 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
             "root {root:?} is neither a directory nor a regular file; for a disk, specify its mount point"
         )));
     }
-    let (above, file) = match (is_dir, real.parent(), real.file_name()) {
+    let (dir_path, file) = match (is_dir, real.parent(), real.file_name()) {
         (false, Some(parent), Some(name)) => (parent.to_owned(), Some(name.as_bytes().to_vec())),
         _ => (real.clone(), None),
     };
-    // It may be another one by now.
-    let (dir, place) = open_place(&above, path)?;
+    // The path may have been replaced since the first check, so check the directory that was actually opened.
+    let (dir, resolved) = open_place(&dir_path, path)?;
     let real = file
         .as_ref()
-        .map_or_else(|| place.clone(), |name| place.join(OsStr::from_bytes(name)));
+        .map_or_else(|| resolved.clone(), |name| resolved.join(OsStr::from_bytes(name)));
     check_allowed(&real, allow)?;
     let dir_stat = look(&dir, path)?;
-    let has = |name: &Path| {
+    let root_has_entry = |name: &Path| {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
         rustix::fs::statat(&dir, name, flags).is_ok()
     };
-    let excludes = Excludes::new(patterns, [path, &real], has)?;
+    let excludes = Excludes::new(patterns, [path, &real], root_has_entry)?;
     let root = Root {
         path: path.as_os_str().as_bytes().to_vec(),
         stat: if file.is_some() { stat } else { dir_stat },
@@ -240,39 +243,42 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
     Ok((root, real))
 }
 
-/// Looks at an open directory, which must hold data. Not before it is open: an automounter mounts what belongs there only then.
-fn look(dir: &OwnedFd, shown: &Path) -> Result<Stat> {
+/// Returns the metadata of an open directory, and rejects pseudo file systems. The directory must be open, because only
+/// that triggers an automount.
+fn look(dir: &OwnedFd, display_path: &Path) -> Result<Stat> {
     if is_pseudo(dir) {
         return Err(AgentError::Invalid(format!(
-            "root {shown:?} is on a pseudo file system, which holds no data"
+            "root {display_path:?} is on a pseudo file system, which holds no data"
         )));
     }
-    rustix::fs::fstat(dir).map_err(AgentError::io("open root", shown))
+    rustix::fs::fstat(dir).map_err(AgentError::io("open root", display_path))
 }
 
 const AS_DIR: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// Opens a directory and asks where it is. Errors name `shown`.
-fn open_place(dir: &Path, shown: &Path) -> Result<(OwnedFd, PathBuf)> {
-    let dir = rustix::fs::open(dir, AS_DIR, Mode::empty()).map_err(AgentError::io("open root", shown))?;
-    let place = place_of(&dir).map_err(AgentError::io("resolve", shown))?;
-    Ok((dir, place))
+/// Opens a directory and returns its resolved path. `display_path` appears in errors.
+fn open_place(dir: &Path, display_path: &Path) -> Result<(OwnedFd, PathBuf)> {
+    let dir =
+        rustix::fs::open(dir, AS_DIR, Mode::empty()).map_err(AgentError::io("open root", display_path))?;
+    let resolved = place_of(&dir).map_err(AgentError::io("resolve", display_path))?;
+    Ok((dir, resolved))
 }
 
-/// Opens a directory, and says where it is, if that is allowed: looked at before, its path could lead elsewhere by now.
+/// Opens a directory and returns its resolved path, if `allow` permits that path. The check follows the open, because a
+/// path that was checked earlier could have been replaced since.
 ///
 /// # Errors
-/// `NotAllowed`, or `Io` for what is not there.
+/// `NotAllowed`, or `Io` if the directory does not exist.
 pub(crate) fn open_allowed(dir: &Path, allow: &[PathBuf]) -> Result<(OwnedFd, PathBuf)> {
-    let (opened, place) = open_place(dir, dir)?;
-    check_allowed(&place, allow)?;
-    Ok((opened, place))
+    let (opened, resolved) = open_place(dir, dir)?;
+    check_allowed(&resolved, allow)?;
+    Ok((opened, resolved))
 }
 
-/// Whether a path lies in one of the allowed directories.
+/// Checks that a path is inside one of the allowed directories.
 ///
 /// # Errors
-/// `NotAllowed`, with the line that would allow it.
+/// `NotAllowed`, with instructions for allowing the path.
 pub fn check_allowed(path: &Path, allow: &[PathBuf]) -> Result<()> {
     let allowed = allow.iter().any(|allowed| {
         path.starts_with(allowed) || allowed.canonicalize().is_ok_and(|real| path.starts_with(real))
@@ -286,7 +292,8 @@ pub fn check_allowed(path: &Path, allow: &[PathBuf]) -> Result<()> {
     )))
 }
 
-/// Opens a path below a root without following any link, wherever the path's parts have gone.
+/// Opens a path below a root without following any symbolic link, even if components of the path were moved or
+/// replaced.
 pub(crate) fn open_beneath(root: &OwnedFd, path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
     holdfast_fs::open_below(root, path.as_os_str().as_bytes(), flags, Mode::empty())
 }
@@ -323,7 +330,7 @@ mod tests {
         }
         assert!(
             Selection::open(&spec(&inside, &[]), &[], &[]).is_err(),
-            "nothing is allowed until told"
+            "an empty `allow` list permits nothing"
         );
     }
 

@@ -132,7 +132,7 @@ pub(crate) fn dump_restorer(
     postgres_dump::restorer(context, source, None, parse(options)?)
 }
 
-/// Lines of a report as job findings. `label` is `result`, `note` or `warning`.
+/// Converts the lines of a report to job findings. `label` is `result`, `note` or `warning`.
 pub(crate) fn findings(label: &str, lines: Vec<String>) -> impl Iterator<Item = CheckFinding> {
     lines.into_iter().map(move |why| CheckFinding {
         what: label.into(),

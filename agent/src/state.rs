@@ -1,4 +1,5 @@
-//! What an agent keeps on its disk: who it is, its vault's keys, and what it last saw.
+//! The agent's persistent state: its identity, its vault's keys, and the latest snapshots and journal pages that it has
+//! seen.
 
 mod clock;
 mod journal;
@@ -32,26 +33,27 @@ use std::{
     sync::Arc,
 };
 
-/// Longest file of ours that is read whole.
+/// Maximum size of a state file that is read into memory.
 const FILE_MAX: usize = 1 << 20;
 
-/// Who this agent is; written by `join`.
+/// The agent's identity within its cluster, written by `join`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Membership {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// Where its controllers are.
+    /// The addresses of the controllers.
     pub addresses: Vec<String>,
-    /// Our name.
+    /// The agent's name.
     pub name: Name,
-    /// Our vault.
+    /// The ID of the agent's vault.
     pub vault: VaultId,
-    /// What people call it.
+    /// The name of the agent's vault.
     pub vault_name: Name,
 }
 
-/// The highest root seen of each source, by what it is called here: an older one must not be shown to us as the newest.
+/// The highest root sequence number seen for each source, keyed by local name. It detects controllers that present an
+/// older root as the newest.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Heads(pub BTreeMap<String, u64>);
 
@@ -62,75 +64,76 @@ impl Heads {
     }
 }
 
-/// Addresses of controllers, by where they come from.
+/// The controllers' addresses, grouped by origin.
 #[derive(Debug, Default)]
 struct Learned {
-    /// From `agent.toml`; tried first.
+    /// Addresses from `agent.toml`, which are tried first.
     named: Vec<String>,
     known: Vec<String>,
 }
 
-/// Restores that are known to have been carried out.
+/// Maximum number of started restores that are remembered.
 const RESTORES_NOTED: usize = 1000;
 
-/// Most addresses that are remembered beside those of `agent.toml`.
+/// Maximum number of addresses that are remembered in addition to those in `agent.toml`.
 const ADDRESSES_KEPT: usize = 16;
 
-/// Between agent and name of a source in names of files; in no name of either.
+/// Separates the agent from the source in a local name. Neither name can contain it.
 const JOINED: char = '=';
 
-/// What a source's files are called at an agent: its name if it is the agent's own, else with whose it is.
+/// The name of a source in the agent's file names: `NAME` for its own sources, and `AGENT=NAME` for others.
 #[must_use]
-pub(crate) fn local_name(own: &Name, source: &SourceRef) -> String {
-    if source.agent == *own {
+pub(crate) fn local_name(own_agent: &Name, source: &SourceRef) -> String {
+    if source.agent == *own_agent {
         source.source.to_string()
     } else {
         format!("{}{JOINED}{}", source.agent, source.source)
     }
 }
 
-/// The source whose files are called so.
+/// Parses a local name; the inverse of `local_name`.
 #[must_use]
-pub(crate) fn source_called(own: &Name, local: &str) -> Option<SourceRef> {
+pub(crate) fn source_called(own_agent: &Name, local: &str) -> Option<SourceRef> {
     match local.split_once(JOINED) {
         Some((agent, source)) => Some(SourceRef {
             agent: agent.parse().ok()?,
             source: source.parse().ok()?,
         }),
         None => Some(SourceRef {
-            agent: own.clone(),
+            agent: own_agent.clone(),
             source: local.parse().ok()?,
         }),
     }
 }
 
-/// The state directory, locked.
+/// The contents of the agent's state directory, and the lock on it.
 pub struct State {
     dir: PathBuf,
-    /// Who we are.
+    /// The agent's identity.
     pub membership: Membership,
-    /// Keys of our vault.
+    /// The keys of the agent's vault.
     pub keys: Arc<VaultKeys>,
-    /// Signs our roots.
+    /// The key that signs root objects.
     pub signing: Arc<SigningKey>,
-    /// Receives grants.
+    /// The key that decrypts key grants.
     pub sealing: SealingKey,
     /// The cluster's root certificate.
     pub root: CertificateDer<'static>,
-    /// Where the controllers are now: what `agent.toml` names, what they said themselves, and what the token said.
+    /// The controllers' current addresses, from `agent.toml`, from the controllers themselves and from the join token.
     pub addresses: Addresses,
-    /// The last two of these, as they are in the file of our membership.
+    /// The configured and learned addresses. The learned ones are saved in the membership file.
     learned: Mutex<Learned>,
-    /// The highest sequences that this process saw: what a full disk keeps out of the file is known until it ends.
+    /// The highest sequence numbers that this process has seen. They remain known until it exits, even if a full disk
+    /// prevents saving them.
     seen: Mutex<Heads>,
     journals: Mutex<HashMap<SourceRef, Arc<JournalHead>>>,
-    /// The PostgreSQL sources whose servers are watched.
+    /// The PostgreSQL sources whose servers are monitored.
     pub(crate) servers: Servers,
     /// The controllers' clock.
     pub(crate) clock: ControllerClock,
-    /// What running followers offer to backup jobs.
+    /// Values that running followers offer to backup jobs.
     pub followers: Published,
-    /// Held so that no second process runs on the same state; not by those that only read it.
+    /// Prevents a second agent from using the same state. It is `None` for read-only access.
     _lock: Option<OwnedFd>,
 }
 
@@ -177,7 +180,7 @@ impl State {
     /// Opens the state of a joined agent and locks it.
     ///
     /// # Errors
-    /// `NotFound` before `join`; `Conflict` while another process runs on it; `Invalid` for damage.
+    /// `Invalid` before `join` or if the state is damaged; `Conflict` while another process holds the lock.
     pub fn open(dir: &Path) -> Result<Self> {
         let (layout, state) = (Layout(dir), Self::read(dir)?);
         let lock = lock(&layout.lock())?;
@@ -192,10 +195,11 @@ impl State {
         })
     }
 
-    /// Reads the state of a joined agent, which may run meanwhile; nothing may be written to it.
+    /// Reads the state of a joined agent without locking it. The agent may be running, so the caller must not write to
+    /// the state.
     ///
     /// # Errors
-    /// `NotFound` before `join`; `Invalid` for damage.
+    /// `Invalid` before `join` or if the state is damaged.
     pub fn read(dir: &Path) -> Result<Self> {
         let (layout, membership) = (Layout(dir), Layout(dir).membership());
         let has_joined = membership.try_exists();
@@ -207,7 +211,7 @@ impl State {
         }
         let membership: Membership = serde_json::from_slice(&durable::read(&membership, FILE_MAX)?)
             .map_err(|error| AgentError::Invalid(format!("{}: {error}", membership.display())))?;
-        let learned = Learned {
+        let known_addresses = Learned {
             named: Vec::new(),
             known: membership.addresses.clone(),
         };
@@ -227,7 +231,7 @@ impl State {
         Ok(Self {
             dir: dir.to_owned(),
             addresses,
-            learned: Mutex::new(learned),
+            learned: Mutex::new(known_addresses),
             membership,
             keys: Arc::new(VaultKeys::decode(&vault)?),
             signing: Arc::new(SigningKey::from_pkcs8(&signing)?),
@@ -242,20 +246,21 @@ impl State {
         })
     }
 
-    /// Takes the addresses that `agent.toml` names; none is as good as before.
+    /// Sets the controller addresses from `agent.toml`. With an empty list, only the learned addresses are used.
     ///
     /// # Errors
-    /// `Invalid` for what is no address.
-    pub fn name_controllers(&self, named: &[String]) -> Result<()> {
-        let mut learned = self.learned.lock();
-        learned.named = named.to_vec();
-        Ok(self.addresses.replace(&learned.all())?)
+    /// `Invalid` for a malformed address.
+    pub fn name_controllers(&self, configured: &[String]) -> Result<()> {
+        let mut addresses = self.learned.lock();
+        addresses.named = configured.to_vec();
+        Ok(self.addresses.replace(&addresses.all())?)
     }
 
-    /// The controllers said where they are, or will be. Known addresses stay, behind these.
-    pub fn learn_addresses(&self, told: &[String]) {
-        let mut learned = self.learned.lock();
-        let Some(known) = merged(told, &learned.known, ADDRESSES_KEPT) else {
+    /// Saves the current or future addresses that the controllers announced. Previously known addresses are kept after
+    /// the new ones.
+    pub fn learn_addresses(&self, announced: &[String]) {
+        let mut addresses = self.learned.lock();
+        let Some(known) = merged(announced, &addresses.known, ADDRESSES_KEPT) else {
             return;
         };
         tracing::info!(addresses = known.join(", "), "received new controller addresses");
@@ -263,61 +268,62 @@ impl State {
             addresses: known.clone(),
             ..self.membership.clone()
         };
-        learned.known = known;
+        addresses.known = known;
         let written = serde_json::to_vec_pretty(&membership).map_err(|error| error.to_string());
         let file = Layout(&self.dir).membership();
         let written = written.and_then(|bytes| {
             durable::write(&file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
         });
-        let replaced = self.addresses.replace(&learned.all());
+        let replaced = self.addresses.replace(&addresses.all());
         if let Err(error) = written.and(replaced.map_err(|error| error.to_string())) {
             tracing::warn!(%error, "cannot save the controller addresses; after a restart, the agent will use the old ones");
         }
     }
 
-    /// What a source's files are called here.
+    /// The name of a source in this agent's file names.
     #[must_use]
     pub fn local_name(&self, source: &SourceRef) -> String {
         local_name(&self.membership.name, source)
     }
 
-    /// The directory.
+    /// The path of the state directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Our certificate now; renewal replaces the file.
+    /// Loads the agent's current certificate. Renewal replaces the file.
     ///
     /// # Errors
-    /// When the file is damaged.
+    /// If the file is damaged.
     pub fn tls(&self) -> Result<TlsIdentity> {
         Ok(TlsIdentity::load(&Layout(&self.dir).tls())?)
     }
 
-    /// Keeps a renewed certificate.
+    /// Saves a renewed certificate.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// If it cannot be written.
     pub fn save_tls(&self, identity: &TlsIdentity) -> Result<()> {
         Ok(identity.save(&Layout(&self.dir).tls())?)
     }
 
-    /// Notes that a restore begins; says whether it is the first time. A controller that was brought back in an older state asks
-    /// again for what was restored long ago, over what was written since.
+    /// Records the start of a restore, and returns `false` if this attempt was started before.
+    ///
+    /// A controller that was rolled back may request an old restore again, which would overwrite newer data.
     #[must_use]
     pub fn begins_restore(&self, job: JobId, attempt: u32) -> bool {
-        let _turn = self.seen.lock();
+        let _guard = self.seen.lock();
         let file = Layout(&self.dir).restores();
         let bytes = durable::read(&file, FILE_MAX).unwrap_or_default();
-        let mut begun: Vec<String> = serde_json::from_slice(&bytes).unwrap_or_default();
-        let this = format!("{job}/{attempt}");
-        if begun.contains(&this) {
+        let mut started: Vec<String> = serde_json::from_slice(&bytes).unwrap_or_default();
+        let entry = format!("{job}/{attempt}");
+        if started.contains(&entry) {
             return false;
         }
-        begun.push(this);
-        let skip = begun.len().saturating_sub(RESTORES_NOTED);
-        let written = serde_json::to_vec(&begun[skip..]).map_err(|error| error.to_string());
+        started.push(entry);
+        let skip = started.len().saturating_sub(RESTORES_NOTED);
+        let written = serde_json::to_vec(&started[skip..]).map_err(|error| error.to_string());
         let written = written.and_then(|bytes| {
             durable::write(&file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
         });
@@ -327,29 +333,32 @@ impl State {
         true
     }
 
-    /// Where the caches of a source are: these files, each with an extension of its own.
+    /// The base path of a source's cache files. Each file replaces the extension with its own.
     #[must_use]
     pub fn caches(&self, source: &SourceRef) -> PathBuf {
         let source = self.local_name(source);
-        // The dot keeps what follows one in a name from being taken for the extension.
+        // The placeholder extension prevents a dot in the source's name from being taken for the start of the
+        // extension.
         Layout(&self.dir).cache().join(format!("{source}.cache"))
     }
 
-    /// The same for what is read in a second pass: each pass keeps of its cache only what it met.
+    /// The base path of the caches for a second pass. They are separate, because a pass retains only the cache entries
+    /// that it used.
     #[must_use]
     pub fn end_caches(&self, source: &SourceRef) -> PathBuf {
         let source = self.local_name(source);
-        // No name of a source has a plus sign.
+        // Source names cannot contain a plus sign.
         Layout(&self.dir).cache().join(format!("{source}+end.cache"))
     }
 
-    /// The highest sequence seen of a source; 0 before the first.
+    /// The highest root sequence number seen for a source, or 0 if there is none.
     #[must_use]
     pub fn head(&self, source: &SourceRef) -> u64 {
         self.heads().0.get(&self.local_name(source)).copied().unwrap_or(0)
     }
 
-    /// Remembers the highest sequence seen. That a disk is full must not make a failure of a backup that is committed.
+    /// Records the highest sequence number seen. Errors are only logged, because a full disk must not fail a committed
+    /// backup.
     pub fn remember_head(&self, source: &SourceRef, sequence: u64) {
         self.seen.lock().raise(self.local_name(source), sequence);
         let written = serde_json::to_vec(&self.heads()).map_err(|error| error.to_string());
@@ -362,12 +371,13 @@ impl State {
         }
     }
 
-    /// Controllers opened a source's journal, and gave out the number of its next page. An older one than before raises an alarm.
+    /// Records the next page number that the controllers returned when opening a source's journal. Logs an alarm if it
+    /// is lower than before.
     pub async fn journal_opened(&self, source: &SourceRef, next_page: u64) {
         self.journal(source).opened(next_page).await;
     }
 
-    /// A page was appended to a source's journal; `next_page` comes next.
+    /// Records that a page was appended to a source's journal. `next_page` is the number of the following page.
     pub async fn journal_grew(&self, source: &SourceRef, next_page: u64) {
         self.journal(source).grew(next_page).await;
     }
@@ -404,7 +414,7 @@ impl Learned {
     }
 }
 
-/// Takes the lock file, which the kernel frees when the process ends, however it ends.
+/// Acquires the lock file. The kernel releases the lock when the process exits, for any reason.
 pub(crate) fn lock(path: &Path) -> Result<OwnedFd> {
     let file = File::options()
         .create(true)
@@ -446,7 +456,7 @@ mod tests {
             ("db2/main", "main"),
             ("db1/main", "db1=main"),
             ("db2/db1", "db1"),
-            // Of this one a cache ends in "+end" beside that of its data.
+            // This must not collide with the second-pass cache of `main`, which ends in "+end".
             ("main/end", "main=end"),
         ] {
             let source: SourceRef = source.parse().unwrap();
@@ -455,7 +465,7 @@ mod tests {
         }
         assert_eq!(source_called(&own, "db1=main=x"), None);
         assert_eq!(source_called(&own, ""), None);
-        // Heads that were remembered before there were members.
+        // The format from before sources had members is still readable.
         let heads: Heads = serde_json::from_str(r#"{"main":3}"#).unwrap();
         assert_eq!(heads.0.get("main"), Some(&3));
     }

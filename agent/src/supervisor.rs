@@ -21,10 +21,10 @@ use tokio_util::sync::CancellationToken;
 const FOLLOWERS: &str = "followers";
 /// How often the reports and metrics are updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest wait for the followers to stop and seal their pages.
+/// Timeout for the followers to stop and seal their pages.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// Cheap to clone.
+/// Manages the follower tasks. It is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Supervisor(Arc<Inner>);
 
@@ -94,7 +94,7 @@ impl Supervisor {
         sources.values().map(|entry| entry.followed.report()).collect()
     }
 
-    /// Changes when the controllers should receive new reports.
+    /// A receiver that is notified when the controllers should receive new reports.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.0.changes.subscribe()
     }
@@ -126,7 +126,7 @@ impl Supervisor {
             .collect()
     }
 
-    /// The caller holds the lock on the sources until it has inserted the entry.
+    /// Starts the task of a source. The caller must hold the lock on the sources until it has inserted the entry.
     fn spawn(&self, source: &SourceRef, settings: FollowedSource) -> Entry {
         let inner = &self.0;
         let dir = self.dir().join(inner.journals.state.local_name(source));
@@ -172,7 +172,7 @@ impl Supervisor {
         true
     }
 
-    /// As in the WAL metrics, the agent's own sources are labelled without its name.
+    /// The source's metric label. As in the WAL metrics, the agent's own sources are labelled without its name.
     fn label(&self, source: &SourceRef) -> String {
         if source.agent == self.0.journals.state.membership.name {
             source.source.to_string()

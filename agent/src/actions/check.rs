@@ -39,13 +39,13 @@ pub(super) async fn run(
     timeout: Option<Duration>,
 ) -> Result<String> {
     let (section, target) = resolve(context, name, drill)?;
-    let (mut attempts, mut last) = (0_u64, "there was no response".to_owned());
+    let (mut attempts, mut last_failure) = (0_u64, "there was no response".to_owned());
     let repeat = async {
         loop {
             attempts += 1;
             match attempt(section, &target).await {
                 Ok(()) => return,
-                Err(why) => last = why,
+                Err(reason) => last_failure = reason,
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -62,7 +62,7 @@ pub(super) async fn run(
         ));
     }
     let message = format!(
-        "[check.{name}] did not pass within {} s: {last}",
+        "[check.{name}] did not pass within {} s: {last_failure}",
         timeout.as_secs_f64()
     );
     Err(Fault::new(ErrorKind::Timeout, message).into())
@@ -82,6 +82,7 @@ pub(super) fn preflight(context: &JobContext, name: &str, drill: Option<&str>) -
     Ok(())
 }
 
+/// Looks up the check's section and resolves its target, using the drill's directory in a drill.
 fn resolve<'c>(
     context: &'c JobContext,
     name: &str,
@@ -89,12 +90,12 @@ fn resolve<'c>(
 ) -> Result<(&'c CheckConfig, Target)> {
     let section = actions::check(&context.config, name, drill)?;
     // Without `scratch`, only a check that refers to the directory fails.
-    let place = drill.and_then(|plan| actions::drill_place(&context.config, plan).ok());
-    let dir = place.map(|(scratch, plan)| directory::path(&scratch, &plan));
+    let location = drill.and_then(|plan| actions::drill_place(&context.config, plan).ok());
+    let dir = location.map(|(scratch, plan)| directory::path(&scratch, &plan));
     let target = section.target(dir.as_deref().and_then(std::path::Path::to_str));
     Ok((
         section,
-        target.map_err(|why| AgentError::Invalid(format!("[check.{name}]: {why}")))?,
+        target.map_err(|reason| AgentError::Invalid(format!("[check.{name}]: {reason}")))?,
     ))
 }
 
@@ -125,6 +126,7 @@ async fn attempt(section: &CheckConfig, target: &Target) -> Attempt<()> {
     }
 }
 
+/// Checks `value` against all expectations of the section.
 fn compare(section: &CheckConfig, value: &str) -> Attempt<()> {
     if section
         .contains
@@ -184,7 +186,7 @@ async fn get(section: &CheckConfig, url: Url, expected: Option<u16>) -> Attempt<
     Ok(String::from_utf8_lossy(&body).into_owned())
 }
 
-/// The innermost cause, without the URL.
+/// Describes the innermost cause of a request error, without the URL.
 fn cause(error: reqwest::Error) -> String {
     let error = error.without_url();
     let mut innermost: &dyn Error = &error;
@@ -194,7 +196,7 @@ fn cause(error: reqwest::Error) -> String {
     format!("the request failed: {innermost}")
 }
 
-/// The first column of the first row, from a read-only transaction.
+/// Runs `query` in a read-only transaction and returns the first column of the first row.
 fn sql(server: &holdfast_dump::Server, query: &str, cancel: Arc<AtomicBool>) -> Result<Option<String>> {
     let client = holdfast_dump::Client::connect(server, &bin_dirs(), cancel)?;
     let query = query.trim().trim_end_matches(';');

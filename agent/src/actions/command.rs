@@ -76,19 +76,25 @@ pub(super) async fn run(
     Ok(summary)
 }
 
-/// The shorter of the step's and the section's timeout applies.
+/// Builds the invocation of a section's command. The shorter of the step's and the section's timeout applies.
 pub(super) fn invocation(
     context: &JobContext,
     name: &str,
     section: &ActionConfig,
     timeout: Option<Duration>,
 ) -> Invocation {
-    let own = section.timeout.map(|Interval(timeout)| timeout);
+    let section_timeout = section.timeout.map(|Interval(timeout)| timeout);
     Invocation {
         label: format!("the command of [action.{name}]"),
         line: section.run.clone(),
         working_dir: Some("/".into()),
-        timeout: Some(own.into_iter().chain(timeout).min().unwrap_or(DEFAULT_TIMEOUT)),
+        timeout: Some(
+            section_timeout
+                .into_iter()
+                .chain(timeout)
+                .min()
+                .unwrap_or(DEFAULT_TIMEOUT),
+        ),
         isolation: Some(Isolation {
             user: section.user.clone(),
             env: section.env.clone(),

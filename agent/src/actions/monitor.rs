@@ -26,7 +26,7 @@ impl Standbys {
         self.0.subscribe()
     }
 
-    /// Runs until the agent stops.
+    /// Polls the standbys and publishes their state until the agent stops.
     pub(crate) async fn monitor(
         self: Arc<Self>,
         mut settings: watch::Receiver<Arc<Config>>,

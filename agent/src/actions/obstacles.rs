@@ -14,7 +14,8 @@ use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::postgres::{self, StandbyGap, StandbyPosition};
 use std::time::Duration;
 
-/// A store that was lost with the primary must not delay the promotion for longer.
+/// Timeout for the comparison with the archive, so that a store that was lost with the primary cannot block the
+/// promotion.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of examining a standby.
@@ -28,7 +29,7 @@ pub(super) struct Obstacles {
 }
 
 impl Obstacles {
-    /// Fails if even a forced promotion must be refused.
+    /// Examines the standby. Fails if even a forced promotion must be refused.
     pub async fn find(context: &JobContext, section: &StandbyConfig, replica: &Replica) -> Result<Self> {
         refuse_unpromotable(section, replica)?;
         let compared = tokio::time::timeout(ARCHIVE_TIMEOUT, compare(context, section)).await;

@@ -1,6 +1,8 @@
-//! Finds what would keep the steps of a plan from succeeding on this host. It changes nothing and runs no command of `agent.toml`.
+//! Checks whether the steps of a recovery plan could succeed on this host. It changes nothing and runs no command from
+//! `agent.toml`.
 //!
-//! A restore is checked by a dry run of the job that the step would start, so the rules of restores are not repeated here.
+//! A restore is checked by a dry run of the job that the step would start, so the rules of restores are not repeated
+//! here.
 
 use super::{
     check, command,
@@ -31,7 +33,7 @@ use holdfast_restore::{
 };
 use std::{collections::BTreeSet, path::Path};
 
-/// The catalog keeps this many findings of a job.
+/// Maximum number of findings that the catalog keeps for a job.
 const FINDINGS_MAX: usize = 16;
 /// Precedes the step's name in a finding that does not block the plan.
 const WARNING_PREFIX: &str = "warning: ";
@@ -54,7 +56,7 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
         }
         match preflight.examine(step).await.map_err(AgentError::or_interruption) {
             Ok(()) => {}
-            // An unreachable controller says nothing about the step.
+            // An unreachable controller is not a problem of the step.
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
                 let text = error.to_string().replace(&format!("/{ABSENT_DIR}"), "");
@@ -68,7 +70,8 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
                 });
             }
         }
-        // The controller knows whether an earlier step may remove an obstacle. An older one shows it as a warning.
+        // The controller knows whether an earlier step may remove an obstacle. An older controller shows it as a
+        // warning.
         findings.extend(preflight.obstacles.drain(..).map(|why| CheckFinding {
             what: format!("{WARNING_PREFIX}{}", step.step),
             why: format!("{}{why}", RestoreStep::OBSTACLE_PREFIX),
@@ -97,7 +100,7 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
     })
 }
 
-/// The state of a check.
+/// The state of a preflight check, carried from step to step.
 struct Preflight<'c> {
     context: &'c JobContext,
     /// The names of the standbys that earlier steps build.
@@ -105,7 +108,7 @@ struct Preflight<'c> {
     projection: Projection,
     /// Why the current step would fail now, although an earlier step could change that.
     obstacles: Vec<String>,
-    /// What else may keep the current step from succeeding.
+    /// Other conditions that may keep the current step from succeeding.
     warnings: Vec<String>,
 }
 
@@ -210,7 +213,7 @@ impl Preflight<'_> {
         };
         match by_kind::execute(context, &snapshot.root().clear.source, &dry).await {
             Ok(result) => {
-                // A list of the changes is ordinary output.
+                // Notes that only list the planned changes are not warnings.
                 let notes = result.findings.into_iter();
                 let notes = notes.filter(|note| note.what == "note" && !note.why.starts_with("would "));
                 self.warnings.extend(notes.map(|note| note.why));
@@ -247,7 +250,8 @@ impl Preflight<'_> {
         if spec.start {
             server_programs(&backup).await?;
             self.server_files(&opened.snapshot, &backup).await?;
-            // It may be the original server, which a disaster would stop.
+            // The address may belong to the original server, which would be down in a disaster, so this is only a
+            // warning.
             let address = postgres::address_in_use(&opened.snapshot)
                 .await
                 .map_err(explained)?;
@@ -284,10 +288,10 @@ impl Preflight<'_> {
         &mut self,
         (opened, backup): (&Opened, &Backup),
         request: Request,
-        moved: &[String],
+        tablespace_mappings: &[String],
         bytes: u64,
     ) -> Result<()> {
-        let tablespaces = postgres::tablespace_targets(backup, moved).map_err(explained)?;
+        let tablespaces = postgres::tablespace_targets(backup, tablespace_mappings).map_err(explained)?;
         let dirs: Vec<&Path> = (tablespaces.iter().map(|tablespace| tablespace.dir.as_path()))
             .chain([request.dir.as_path()])
             .collect();
@@ -340,7 +344,7 @@ impl Preflight<'_> {
         obstacle.is_some()
     }
 
-    /// Compares a target with those of the earlier steps, which a dry run cannot see.
+    /// Checks whether a target overlaps those of the earlier steps, which a dry run cannot see.
     async fn compare(&mut self, dir: &Path) -> Result<()> {
         match self.projection.overlap(dir).await? {
             Some(Overlap::Occupied(text)) => self.obstacles.push(text),
@@ -350,14 +354,14 @@ impl Preflight<'_> {
         Ok(())
     }
 
-    /// Fails if the agent cannot read the snapshot or lacks its keys.
+    /// Opens a snapshot. Fails if the agent cannot read it or lacks its keys.
     async fn open(&self, snapshot: &[u8]) -> Result<Opened> {
         let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
         job::open(self.context, id).await
     }
 }
 
-/// A step fails if its restore omits paths.
+/// Turns an incomplete restore into an error, because a step fails if its restore omits paths.
 fn completed(outcome: Result<JobResult>) -> Result<JobResult> {
     let result = outcome?;
     if result.error.is_empty() {
@@ -366,18 +370,18 @@ fn completed(outcome: Result<JobResult>) -> Result<JobResult> {
     Err(Fault::new(ErrorKind::Conflict, result.error).into())
 }
 
-/// A target that is equivalent to `dir` after it has been emptied.
+/// Returns a nonexistent path below `dir`, which a dry run treats like `dir` after it has been emptied.
 fn absent(dir: &Path) -> String {
     dir.join(ABSENT_DIR).display().to_string()
 }
 
 async fn server_programs(backup: &Backup) -> Result<()> {
     let major = backup.manifest.version;
-    let own = RunAs {
+    let current_user = RunAs {
         uid: rustix::process::geteuid().as_raw(),
         gid: rustix::process::getegid().as_raw(),
     };
-    blocking(move || promote::installed(major, own).map(drop)).await
+    blocking(move || promote::installed(major, current_user).map(drop)).await
 }
 
 fn unsupported() -> AgentError {

@@ -1,4 +1,5 @@
-//! What the earlier steps of a plan will have written to this host. The dry run of a single restore cannot see that.
+//! Predicts the data that the earlier steps of a recovery plan will have written to this host. The dry run of a single
+//! restore cannot see that data.
 
 use crate::error::{AgentError, Result, explained};
 use holdfast_core::{ErrorKind, HasKind as _, format_size};
@@ -16,20 +17,20 @@ use std::{
 #[derive(Default)]
 pub(super) struct Projection {
     targets: Vec<Target>,
-    /// The bytes that are written to each file system.
+    /// The bytes that the earlier steps write to each file system, by device number.
     reserved: BTreeMap<u64, u64>,
 }
 
-/// How an earlier restore affects a target, in words.
+/// How an earlier restore affects a target, with a message for the user.
 pub(super) enum Overlap {
-    /// It writes into the target.
+    /// The earlier restore writes into the target.
     Occupied(String),
-    /// It may do so.
+    /// The earlier restore may write into the target.
     Unknown(String),
 }
 
 struct Target {
-    /// Without symbolic links.
+    /// The target directory, with symbolic links resolved.
     dir: PathBuf,
     /// For a restore of all files: the snapshot, and its path that corresponds to `dir`.
     content: Option<(Snapshot, PathBuf)>,
@@ -86,9 +87,9 @@ impl Projection {
         Ok(unknown)
     }
 
-    /// Fails if `bytes` do not fit beside those of the earlier steps.
+    /// Reserves space for a step. Fails if `bytes` do not fit in addition to those of the earlier steps.
     pub fn reserve(&mut self, dir: &Path, bytes: u64) -> Result<()> {
-        // How much of an occupied directory is replaced is unknown.
+        // Skip the check for a non-empty directory, because it is unknown how much of its content is replaced.
         let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         if entries.any(|entry| entry.file_name() != "lost+found") {
             return Ok(());
@@ -103,7 +104,7 @@ impl Projection {
         self.need(dir, bytes).map(drop)
     }
 
-    /// The file system of `dir`, and the bytes that it must hold.
+    /// Returns the device of `dir` and the total bytes that it must hold. Fails if they exceed its free space.
     fn need(&self, dir: &Path, bytes: u64) -> Result<(u64, u64)> {
         let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(dir);
         let device = existing

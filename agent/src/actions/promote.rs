@@ -21,7 +21,7 @@ use std::{
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// How long the old primary may remain in an unknown state, as it does while it shuts down.
 const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit for one run of a PostgreSQL program.
+/// Timeout for one run of a PostgreSQL program.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT_SECONDS: &str = "5";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,10 +29,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NO_RESPONSE: i32 = 2;
 /// The exit status of `pg_isready` if the connection string is invalid.
 const NO_ATTEMPT: i32 = 3;
-/// The longest `PG_VERSION` file.
+/// Maximum size of the `PG_VERSION` file.
 const VERSION_MAX: usize = 16;
 
-/// Waits until the server accepts writes, and reports the last replayed commit.
+/// Promotes the standby, waits until it accepts writes, and reports the last replayed commit.
 pub(super) async fn run(
     context: &JobContext,
     section: &StandbyConfig,
@@ -100,13 +100,13 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
     }
     let mut after = before.clone();
     // The transaction that first sees the end of recovery may have begun as read-only, so it is queried once more.
-    let mut has_ended = false;
+    let mut has_recovery_ended = false;
     while !after.accepts_writes {
-        if has_ended {
+        if has_recovery_ended {
             let message = "the server is promoted but read-only; turn default_transaction_read_only off";
             return Err(Fault::new(ErrorKind::Conflict, message).into());
         }
-        has_ended = !after.is_standby;
+        has_recovery_ended = !after.is_standby;
         tokio::time::sleep(POLL_INTERVAL).await;
         after = Replica::query(section).await.map_err(|error| {
             let message = format!(
@@ -155,14 +155,14 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
     let started = Instant::now();
     let reason = loop {
         let replica = Replica::query(section).await?;
-        let doubt = if programs.is_silent(&section.primary).await? {
+        let possible_reason = if programs.is_silent(&section.primary).await? {
             // `primary` may be out of date, or may contain a mistake if the standby was built by hand.
-            let is_sender_silent = match &replica.sender {
+            let is_sender_unresponsive = match &replica.sender {
                 Some(sender) => programs.is_silent(sender).await?,
                 None => true,
             };
             tokio::time::sleep(POLL_INTERVAL).await;
-            if is_sender_silent && Replica::query(section).await?.received == replica.received {
+            if is_sender_unresponsive && Replica::query(section).await?.received == replica.received {
                 return Ok(());
             }
             "`primary` in agent.toml does not respond, but the standby still streams from a running server"
@@ -181,7 +181,7 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
             }
         };
         if started.elapsed() > UNKNOWN_TIMEOUT {
-            break doubt;
+            break possible_reason;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
@@ -236,9 +236,10 @@ impl Programs {
         .await
     }
 
-    /// Whether no server responds. A rejected login is a response.
+    /// Whether no server responds at `connection`. A rejected login counts as a response.
     async fn is_silent(&self, connection: &str) -> Result<bool> {
-        // Without TLS, so that a certificate error cannot pass for silence, and therefore without a password.
+        // Connect without TLS, so that a certificate error is not mistaken for a missing response, and therefore also
+        // without a password.
         let mut server =
             format!("--dbname={connection} sslmode=disable sslrootcert='' passfile=/nonexistent");
         // Direct negotiation requires TLS, and libpq before version 17 rejects the keyword.
@@ -276,7 +277,7 @@ impl Programs {
     }
 }
 
-/// The directory with the programs of a major version. It blocks.
+/// Returns the directory with the programs of a major version. Blocks.
 pub(super) fn installed(major: u32, owner: RunAs) -> Result<PathBuf> {
     let dir = postgres::programs(major, owner);
     dir.filter(|dir| ["psql", "pg_isready"].iter().all(|name| dir.join(name).is_file()))

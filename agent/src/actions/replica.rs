@@ -9,7 +9,7 @@ use holdfast_core::{ErrorKind, UnixMillis};
 use holdfast_postgres::{Lsn, SegmentSize};
 use std::{path::Path, sync::Arc, time::Duration};
 
-/// The limit for the connection and the query.
+/// Timeout for connecting and querying together.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const ACTION: &str = "query the standby";
 const QUERY: &str = "SELECT current_setting('data_directory'), pg_is_in_recovery(), \
@@ -27,7 +27,7 @@ const QUERY: &str = "SELECT current_setting('data_directory'), pg_is_in_recovery
     (SELECT system_identifier FROM pg_control_system()) \
     FROM pg_control_checkpoint() c LEFT JOIN pg_stat_wal_receiver r ON true";
 
-/// A server that is or was a standby.
+/// The replication state of a server that is or was a standby.
 #[derive(Debug, Clone)]
 #[allow(clippy::struct_excessive_bools, reason = "independent columns of one query")]
 pub(super) struct Replica {
@@ -36,17 +36,17 @@ pub(super) struct Replica {
     /// `None` on a standby.
     pub timeline: Option<u32>,
     pub system_id: u64,
-    /// `synchronous_standby_names`, which takes effect once it is a primary.
+    /// `synchronous_standby_names`, which takes effect once the server is a primary.
     pub standby_names: String,
     pub is_streaming: bool,
     /// Replay was paused by a user, or by the server because the primary raised a limit such as `max_connections`.
     pub is_paused: bool,
-    /// The end of the WAL that it has, whether streamed or restored.
+    /// The end of the server's WAL, whether streamed or restored.
     pub wal_end: Option<Lsn>,
     pub segment_size: Option<SegmentSize>,
     /// The WAL that the primary has announced and that is not replayed yet.
     pub lag_bytes: u64,
-    /// The host and port that it streams from, as a connection string.
+    /// The host and port that the server streams from, as a connection string.
     pub sender: Option<String>,
     pub received: Option<String>,
     pub replayed: Option<String>,
@@ -58,10 +58,10 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    /// Fails if the server does not respond, or does not run in the section's data directory.
+    /// Queries the server. Fails if it does not respond, or does not run in the section's data directory.
     pub async fn query(section: &StandbyConfig) -> Result<Self> {
-        let answer = tokio::time::timeout(TIMEOUT, Self::ask(section)).await;
-        answer.unwrap_or_else(|_| {
+        let result = tokio::time::timeout(TIMEOUT, Self::ask(section)).await;
+        result.unwrap_or_else(|_| {
             Err(AgentError::Server {
                 action: ACTION,
                 message: "it did not respond".into(),

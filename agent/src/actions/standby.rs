@@ -23,7 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a standby may neither stream nor replay archived WAL.
+/// The build fails if the standby neither streams nor replays archived WAL for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -104,6 +104,7 @@ pub(super) async fn open(
     Ok((opened, backup))
 }
 
+/// Builds the request that restores the backup as a standby of the section's primary.
 pub(super) async fn request(
     context: &JobContext,
     section: &StandbyConfig,
@@ -159,20 +160,20 @@ async fn start(context: &JobContext, section: &StandbyConfig, major: u32) -> Res
 }
 
 async fn wait_until_streaming(section: &StandbyConfig) -> Result<()> {
-    let (mut progressed, mut replayed, mut was_streaming) = (Instant::now(), None, false);
+    let (mut progressed_at, mut replayed, mut was_streaming) = (Instant::now(), None, false);
     loop {
-        let answer = Replica::query(section).await;
-        let is_streaming = answer.as_ref().is_ok_and(|replica| replica.is_streaming);
+        let result = Replica::query(section).await;
+        let is_streaming = result.as_ref().is_ok_and(|replica| replica.is_streaming);
         // A WAL receiver that the primary rejects appears to be streaming for a moment.
         if is_streaming && was_streaming {
             return Ok(());
         }
         was_streaming = is_streaming;
-        match answer {
+        match result {
             Ok(replica) if replica.replayed != replayed => {
-                (progressed, replayed) = (Instant::now(), replica.replayed)
+                (progressed_at, replayed) = (Instant::now(), replica.replayed)
             }
-            _ if progressed.elapsed() < STALL_TIMEOUT => {}
+            _ if progressed_at.elapsed() < STALL_TIMEOUT => {}
             Err(error) => return Err(error),
             Ok(_) => {
                 let message = format!(

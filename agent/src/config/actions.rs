@@ -16,7 +16,7 @@ use reqwest::Url;
 use serde::Deserialize;
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
-/// In the address of a check, this stands for the drill's directory.
+/// Placeholder for the drill's directory in the address of a check.
 const DRILL_DIR: &str = "{drill_dir}";
 
 /// A command that recovery plans may run.
@@ -32,7 +32,7 @@ pub struct ActionConfig {
     pub(crate) env_files: BTreeMap<String, PathBuf>,
     #[serde(default)]
     drill: bool,
-    /// In a drill, `user` may reach the restored files and servers.
+    /// Whether `user` may access the restored files and servers in a drill.
     #[serde(default)]
     pub(crate) drill_access: bool,
 }
@@ -67,14 +67,14 @@ pub struct CheckConfig {
     drill: bool,
 }
 
-/// A URL may contain a token.
+/// Omits all fields, because a URL may contain a token.
 impl fmt::Debug for CheckConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CheckConfig").finish_non_exhaustive()
     }
 }
 
-/// What a check connects to, and what it asks.
+/// The endpoint of a check and the request to send to it.
 #[derive(Clone)]
 pub(crate) enum Target {
     Tcp(String),
@@ -89,7 +89,7 @@ pub(crate) enum Target {
 impl CheckConfig {
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_database = self.postgres.is_some() || self.redis.is_some();
-        let misplaced = [
+        let violations = [
             (
                 self.status.is_some() && self.http.is_none(),
                 "`status` requires `http`",
@@ -127,8 +127,8 @@ impl CheckConfig {
                 "`tls_ca_file` is not an absolute path",
             ),
         ];
-        match misplaced.into_iter().find(|(is_wrong, _)| *is_wrong) {
-            Some((_, why)) => Err(why.into()),
+        match violations.into_iter().find(|(is_wrong, _)| *is_wrong) {
+            Some((_, message)) => Err(message.into()),
             None => self.target(self.drill.then_some("/drill")).map(drop),
         }
     }
@@ -137,7 +137,7 @@ impl CheckConfig {
         self.contains.is_some() || self.equals.is_some() || self.min.is_some() || self.max.is_some()
     }
 
-    /// Errors do not repeat the address.
+    /// Parses the check's target, substituting `drill_dir` for the placeholder. Errors do not repeat the address.
     pub(crate) fn target(&self, drill_dir: Option<&str>) -> Result<Target, String> {
         let address = |text: &str| match drill_dir {
             Some(dir) => Ok(text.replace(DRILL_DIR, dir)),
@@ -230,7 +230,7 @@ impl StandbyConfig {
         self.local().settings().map(drop)
     }
 
-    /// How the agent connects to the standby.
+    /// The settings with which the agent connects to the standby.
     pub(crate) fn local(&self) -> ClusterConfig {
         ClusterConfig {
             connection: self.connection.clone(),
@@ -262,7 +262,7 @@ pub(crate) fn standby<'c>(config: &'c Config, name: &str, drill: Option<&str>) -
     find(&config.standby, "standby", name)
 }
 
-/// The scratch directory and the plan's name, which determine a drill's directory.
+/// Returns the scratch directory and the plan's name, which together determine a drill's directory.
 pub(crate) fn drill_place(config: &Config, plan: &str) -> Result<(PathBuf, Name)> {
     let scratch = config.scratch.clone().ok_or_else(|| {
         AgentError::NotAllowed(

@@ -91,7 +91,7 @@ impl CommandConfig {
         self.min_size.map_or(1, |Size(bytes)| bytes)
     }
 
-    /// `step` is the key of `line` in the section.
+    /// Builds the invocation of `line`, whose key in the section is `step`.
     pub(crate) fn invocation(
         &self,
         state_dir: &Path,
@@ -132,7 +132,7 @@ pub struct HooksConfig {
 }
 
 impl HooksConfig {
-    /// `key` is the section's name.
+    /// Validates the section, whose name is `key`.
     pub(crate) fn check(&self, key: &str) -> Result<(), String> {
         if key.parse::<Name>().is_err() && key.parse::<SourceRef>().is_err() {
             return Err("the section must be named after a source: NAME or \"AGENT/NAME\"".into());
@@ -143,7 +143,7 @@ impl HooksConfig {
         check_environment(&self.env, &self.env_files)
     }
 
-    /// The limit for each hook, and for the time that a backup between them waits for the controllers.
+    /// The timeout of each hook. It also limits how long a backup between the hooks waits for the controllers.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout.map_or(HOOK_TIMEOUT, |Interval(timeout)| timeout)
     }
@@ -154,12 +154,14 @@ impl HooksConfig {
         self.backup_timeout.map_or(default, |Interval(timeout)| timeout)
     }
 
-    /// Whether a backup is stopped to run the post-hook. Without a pre-hook, nothing waits for it by default.
+    /// Whether the backup can be stopped so that the post-hook runs in time. Without a pre-hook, this requires an
+    /// explicit `backup_timeout`.
     pub(crate) fn limits_backup(&self) -> bool {
         self.post.is_some() && (self.pre.is_some() || self.backup_timeout.is_some())
     }
 
-    /// `local_name` is the source's name in `state_dir`, and `step` is `pre` or `post`.
+    /// Builds the invocation of a hook. `local_name` is the source's name in `state_dir`, and `step` is `pre` or
+    /// `post`.
     pub(crate) fn invocation(
         &self,
         state_dir: &Path,

@@ -1,4 +1,5 @@
-//! How to reach a cluster: a section of `agent.toml`.
+//! The `[postgres.NAME]` sections of `agent.toml`, which specify how to connect to a cluster, and the rules that match
+//! sources to sections.
 
 use crate::{
     config::Config,
@@ -15,50 +16,54 @@ use std::{
 use tokio_postgres::config::Host;
 use zeroize::Zeroizing;
 
-/// Where servers put their socket unless told otherwise.
+/// The default directory of the server's socket.
 const SOCKET_DIR: &str = "/var/run/postgresql";
-/// Role and database unless named: they are there in every cluster.
+/// The default role and database, which exist in every cluster.
 const DEFAULT: &str = "postgres";
-/// Longest wait for the server to take the connection, unless named.
+/// The default timeout for connecting to the server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest password file.
+/// Maximum size of a password file.
 const PASSWORD_MAX: usize = 4096;
 
 /// The section `[postgres.NAME]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
-    /// As libpq has it, for example `host=/var/run/postgresql port=5433 user=holdfast`. Without a host the usual socket
-    /// directory, without a user or database `postgres`.
+    /// A libpq connection string, for example `host=/var/run/postgresql port=5433 user=holdfast`. The host defaults to
+    /// the standard socket directory, and the user and database default to `postgres`.
     #[serde(default)]
     pub connection: String,
-    /// A file that holds the role's password, and nothing else but a line end.
+    /// A file that contains only the role's password, optionally followed by a line ending.
     pub password_file: Option<PathBuf>,
-    /// Whom the server runs as, by name or number: the only one besides root who may push and fetch its WAL. `postgres`
-    /// unless named.
+    /// The user that the server runs as, by name or ID. Only this user and root may push and fetch its WAL. Defaults to
+    /// `postgres`.
     pub user: Option<String>,
-    /// The source whose cluster this server is one of, as AGENT/NAME, if that is another agent's: this agent is a member of it.
+    /// The source, as AGENT/NAME, whose cluster this server belongs to, if another agent owns that source. This agent
+    /// is then a member of the source.
     pub source: Option<SourceRef>,
-    /// Sources of other agents in this vault, as AGENT/NAME, whose WAL that user may fetch too: for standbys and copies here.
+    /// Sources of other agents in this vault, as AGENT/NAME, whose WAL `user` may also fetch, for standbys and restored
+    /// clusters on this host.
     #[serde(default)]
     pub fetch: Vec<SourceRef>,
-    /// Most bytes of WAL that may wait in the agent's state directory for the controllers, while the server is told that it is
-    /// archived; as "1GiB". Nothing waits there unless named.
+    /// Maximum size of the spool, such as "1GiB". The spool holds WAL in the agent's state directory that was reported
+    /// to the server as archived but has not reached the controllers yet. There is no spool by default.
     pub spool: Option<Size>,
 }
 
-/// Bounds of a spool: a few segments make it worth it, and beyond the other nobody means it.
+/// The allowed spool sizes. A spool is only useful with space for a few segments, and a size above the maximum is
+/// surely a mistake.
 const SPOOL: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 40;
 
 impl ClusterConfig {
-    /// The settings of a connection, still without a password.
+    /// Parses the connection settings and fills in the defaults. The password is not included.
     ///
     /// # Errors
-    /// What is wrong with them, without repeating any value.
+    /// A description of the problem that does not repeat any value.
     pub fn settings(&self) -> std::result::Result<tokio_postgres::Config, String> {
         let mut settings: tokio_postgres::Config = self.connection.parse().map_err(|error| {
-            let why = std::error::Error::source(&error).map_or_else(String::new, |why| format!(": {why}"));
-            format!("`connection` is invalid{why}")
+            let cause =
+                std::error::Error::source(&error).map_or_else(String::new, |cause| format!(": {cause}"));
+            format!("`connection` is invalid{cause}")
         })?;
         if settings.get_password().is_some() {
             return Err("`connection` contains a password: store it in a file and set password_file".into());
@@ -68,9 +73,9 @@ impl ClusterConfig {
                 "`connection` lists several hosts: an agent backs up only the server on its own host".into(),
             );
         }
-        let is_here = settings.get_hosts().iter().all(is_this_host)
+        let is_local = settings.get_hosts().iter().all(is_this_host)
             && settings.get_hostaddrs().iter().all(IpAddr::is_loopback);
-        if !is_here {
+        if !is_local {
             return Err(
                 "`connection` points to another host, but an agent reads the server's files locally; specify the \
                  server's socket directory or localhost"
@@ -93,10 +98,10 @@ impl ClusterConfig {
         Ok(settings)
     }
 
-    /// What is wrong with the spool.
+    /// Validates the spool size.
     ///
     /// # Errors
-    /// A size out of bounds.
+    /// If the size is out of range.
     pub fn check_spool(&self) -> std::result::Result<(), String> {
         match self.spool {
             Some(Size(bytes)) if !SPOOL.contains(&bytes) => Err(format!(
@@ -106,10 +111,10 @@ impl ClusterConfig {
         }
     }
 
-    /// The same with the password, if a file holds one.
+    /// Returns the connection settings, including the password from `password_file` if that is set.
     ///
     /// # Errors
-    /// `Invalid`, or when the file cannot be read.
+    /// `Invalid` for invalid settings, or the error from reading the file.
     pub fn settings_with_password(&self) -> Result<tokio_postgres::Config> {
         let mut settings = self.settings().map_err(AgentError::Invalid)?;
         if let Some(path) = &self.password_file {
@@ -132,7 +137,7 @@ fn password(path: &Path) -> Result<Zeroizing<Vec<u8>>> {
     let bytes = Zeroizing::new(holdfast_net::durable::read(path, PASSWORD_MAX)?);
     let mut password = match text::decode(&bytes) {
         Ok(text) => Zeroizing::new(text.into_owned().into_bytes()),
-        // Servers compare bytes: a password need not be UTF-8.
+        // The server compares bytes, so a password need not be UTF-8.
         Err(_) => bytes,
     };
     while password.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
@@ -141,41 +146,43 @@ fn password(path: &Path) -> Result<Zeroizing<Vec<u8>>> {
     Ok(password)
 }
 
-/// The section of `agent.toml` whose server a source is of, with its name: for another agent's source one that says so, for one
-/// of our own the section of that name, or the only one that says nothing else.
+/// Returns the name and section of `agent.toml` for a source's server. A section whose `source` names the source takes
+/// precedence. Otherwise, a source of this agent uses the unassigned section with the same name, or the only section if
+/// that is unassigned.
 #[must_use]
 pub fn section_of<'c>(
     config: &'c Config,
-    own: &Name,
+    this_agent: &Name,
     source: &SourceRef,
 ) -> Option<(&'c Name, &'c ClusterConfig)> {
-    let mut said = config
+    let mut assigned = config
         .postgres
         .iter()
         .filter(|(_, section)| section.source.as_ref() == Some(source));
-    if let Some(section) = said.next() {
+    if let Some(section) = assigned.next() {
         return Some(section);
     }
-    if source.agent != *own {
+    if source.agent != *this_agent {
         return None;
     }
-    let mut silent = config
+    let mut unassigned = config
         .postgres
         .iter()
         .filter(|(_, section)| section.source.is_none());
-    let named = silent.clone().find(|(name, _)| **name == source.source);
-    named.or_else(|| silent.next().filter(|_| config.postgres.len() == 1))
+    let named = unassigned.clone().find(|(name, _)| **name == source.source);
+    named.or_else(|| unassigned.next().filter(|_| config.postgres.len() == 1))
 }
 
-/// As [`section_of`], but a source of our own that no section names has the one that its document names, once that is known.
+/// As [`section_of`], but a source of this agent that no section is assigned to uses the section named in its document,
+/// once that is known.
 pub(crate) fn archiving_section<'c>(
     config: &'c Config,
     state: &State,
     source: &SourceRef,
 ) -> Option<(&'c Name, &'c ClusterConfig)> {
-    let own = &state.membership.name;
-    let by_name = section_of(config, own, source);
-    if source.agent != *own || by_name.is_some_and(|(_, section)| section.source.is_some()) {
+    let this_agent = &state.membership.name;
+    let by_name = section_of(config, this_agent, source);
+    if source.agent != *this_agent || by_name.is_some_and(|(_, section)| section.source.is_some()) {
         return by_name;
     }
     let named = state
@@ -185,18 +192,19 @@ pub(crate) fn archiving_section<'c>(
     named.filter(|(_, section)| section.source.is_none()).or(by_name)
 }
 
-/// The section that backs a source up: for one of our own the section `name`, for another agent's the one that says so.
+/// Returns the section with which a source is backed up: the section `name` for a source of this agent, and the section
+/// assigned to it for another agent's source.
 ///
 /// # Errors
-/// `NotAllowed` with the lines that would allow it; `Invalid` for what is no name.
+/// `NotAllowed`, with the lines that would allow the source; `Invalid` if `name` is not a valid name.
 pub fn cluster_of<'c>(
     config: &'c Config,
-    own: &Name,
+    this_agent: &Name,
     source: &SourceRef,
     name: &str,
 ) -> Result<&'c ClusterConfig> {
-    if source.agent != *own {
-        let section = section_of(config, own, source);
+    if source.agent != *this_agent {
+        let section = section_of(config, this_agent, source);
         return section
             .map(|(_, section)| section)
             .ok_or_else(|| not_a_member(source));
@@ -210,7 +218,7 @@ pub fn cluster_of<'c>(
     }
 }
 
-/// Refuses another agent's source of which no section speaks.
+/// Returns the error for another agent's source that no section is assigned to.
 pub fn not_a_member(source: &SourceRef) -> AgentError {
     AgentError::NotAllowed(format!(
         "{source} belongs to another agent, and agent.toml on this host assigns no server to it; add this line \
@@ -219,10 +227,10 @@ pub fn not_a_member(source: &SourceRef) -> AgentError {
     ))
 }
 
-/// The section of that cluster.
+/// Returns the section `[postgres.NAME]`.
 ///
 /// # Errors
-/// `NotAllowed` with the lines that would allow it; `Invalid` for what is no name.
+/// `NotAllowed`, with the lines that would allow the cluster; `Invalid` if `name` is not a valid name.
 pub fn cluster<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> {
     let name: Name = name
         .parse()
@@ -265,22 +273,22 @@ mod tests {
 
     #[test]
     fn only_servers_of_this_host_are_reached() {
-        for here in [
+        for local in [
             "host=/tmp/x",
             "host=localhost",
             "host=127.0.0.2 port=5433",
             "host=::1",
             "hostaddr=127.0.0.1",
         ] {
-            assert!(settings(here).is_ok(), "{here}");
+            assert!(settings(local).is_ok(), "{local}");
         }
-        for away in [
+        for remote in [
             "host=db.example",
             "host=10.0.0.1",
             "hostaddr=10.0.0.1",
             "host=localhost hostaddr=10.0.0.1",
         ] {
-            assert!(settings(away).unwrap_err().contains("another host"), "{away}");
+            assert!(settings(remote).unwrap_err().contains("another host"), "{remote}");
         }
         assert!(settings("host=/a,/b").unwrap_err().contains("several hosts"));
     }
@@ -302,17 +310,17 @@ mod tests {
 
     #[test]
     fn a_section_serves_the_source_that_it_names_and_no_other() {
-        let own: Name = "db2".parse().unwrap();
+        let this_agent: Name = "db2".parse().unwrap();
         let find = |config: &Config, source: &str| {
-            section_of(config, &own, &source.parse().unwrap()).map(|(name, _)| name.to_string())
+            section_of(config, &this_agent, &source.parse().unwrap()).map(|(name, _)| name.to_string())
         };
         let member = config("[postgres.main]\nsource = 'db1/main'\n[postgres.other]");
         assert_eq!(find(&member, "db1/main").as_deref(), Some("main"));
         assert_eq!(find(&member, "db2/other").as_deref(), Some("other"));
-        // The section of that name serves another source, and no other section is meant.
+        // The section with that name is assigned to another source, and no other section applies.
         assert_eq!(find(&member, "db2/main"), None);
         assert_eq!(find(&member, "db1/other"), None);
-        // As it was before there were members.
+        // A configuration that does not use `source`.
         let plain = config("[postgres.main]");
         assert_eq!(find(&plain, "db2/anything").as_deref(), Some("main"));
         assert_eq!(find(&plain, "db1/main"), None);
@@ -321,7 +329,8 @@ mod tests {
             None
         );
 
-        let backs_up = |source: &str, name| cluster_of(&member, &own, &source.parse().unwrap(), name).is_ok();
+        let backs_up =
+            |source: &str, name| cluster_of(&member, &this_agent, &source.parse().unwrap(), name).is_ok();
         assert!(backs_up("db1/main", "whatever") && backs_up("db2/other", "other"));
         assert!(!backs_up("db2/main", "main") && !backs_up("db1/other", "other"));
     }

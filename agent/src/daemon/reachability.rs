@@ -1,7 +1,7 @@
-//! Tests every controller address, so that the cluster knows which failovers this agent would survive.
+//! Probes every controller address, so that the cluster knows which failovers this agent would survive.
 //!
-//! A test also finds a newer generation at an address that is not in use. That closes the connections to the current
-//! controller, which may be cut off from it and unaware of the forced failover.
+//! A probe also detects a newer generation at an address that is not in use. That closes the connections to the current
+//! controller, which may be cut off from the new generation and unaware of the forced failover.
 
 use futures::future::join_all;
 use holdfast_net::{
@@ -18,7 +18,8 @@ use tokio::{
 
 /// How often the list of addresses is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a changed result, so that a brief outage is soon corrected. It doubles while the result is the same.
+/// The pause after a changed result, so that the report of a brief outage is soon corrected. It doubles while the
+/// result stays the same.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(if cfg!(debug_assertions) { 4 } else { 30 });
 
@@ -48,11 +49,11 @@ pub(super) async fn monitor(addresses: Addresses, tls: ClientTls, results: watch
 async fn probe(addresses: &Addresses, address: &str, tls: &ClientTls) -> AddressProbe {
     let options = ConnectOptions::default();
     let connected = async { connect(&addresses.only(address)?, tls, &options).await };
-    let (connected, found) = tokio::join!(connected, timeout(options.connect_timeout, lookup_host(address)));
+    let (connected, lookup) = tokio::join!(connected, timeout(options.connect_timeout, lookup_host(address)));
     if let Err(error) = &connected {
         tracing::debug!(address, %error, "cannot connect to a controller address");
     }
-    let sockets = found.into_iter().flatten().flatten();
+    let sockets = lookup.into_iter().flatten().flatten();
     let mut resolved: Vec<String> = sockets.map(|socket| socket.to_string()).collect();
     resolved.sort();
     AddressProbe {

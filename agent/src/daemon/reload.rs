@@ -1,4 +1,4 @@
-//! Applies `agent.toml` to the running agent on `SIGHUP`, and reports what it could not apply.
+//! Applies `agent.toml` to the running agent on `SIGHUP`, and reports the settings that could not be applied.
 
 use crate::{
     config::Config,
@@ -10,7 +10,8 @@ use std::{path::PathBuf, sync::Arc};
 use tokio::signal::unix::Signal;
 use tokio_util::sync::CancellationToken;
 
-/// The components that hold settings. Followers, watches and the standby monitor subscribe to those of the jobs.
+/// The components that a reload updates. Followers, watches and the standby monitor subscribe to the settings of
+/// `jobs`.
 pub(super) struct Reloader {
     pub path: PathBuf,
     pub state: Arc<State>,
@@ -33,13 +34,13 @@ impl Reloader {
         self.socket.close().await;
     }
 
-    /// Returns the problems that put the host's sources at risk.
+    /// Reloads the configuration. Returns the problems that put the host's sources at risk.
     async fn reload(&mut self) -> Vec<String> {
         let new = match Config::load(&self.path) {
             Ok(new) => new,
             Err(error) => {
                 tracing::error!(%error, "cannot reload the configuration; the agent keeps running, but would not start with this file");
-                // The error can quote the file, so it stays on this host.
+                // The error can quote the file, so it is only logged and not sent to the controllers.
                 return vec![
                     "agent.toml is invalid, so it was not reloaded and the agent would not start again; run \
                      `holdfast-agent run --check` on its host, correct the file and reload the agent"
@@ -57,7 +58,7 @@ impl Reloader {
                 "the new value of `state_dir` in agent.toml is not in effect; restart the agent".into(),
             );
         }
-        let (mut settings, waiting) = running.reloaded(new);
+        let (mut settings, needs_restart) = running.reloaded(new);
         if let Err(error) = self.socket.move_to(settings.socket.as_deref()).await {
             tracing::error!(%error, "cannot apply the new value of `socket`");
             problems.push(format!(
@@ -68,11 +69,11 @@ impl Reloader {
         let settings = Arc::new(settings);
         self.archives.configure(Arc::clone(&settings));
         self.jobs.configure(settings);
-        if waiting.is_empty() {
+        if needs_restart.is_empty() {
             tracing::info!("configuration reloaded; it applies to new jobs, streams and WAL archiving");
         } else {
             tracing::warn!(
-                waiting = waiting.join(", "),
+                waiting = needs_restart.join(", "),
                 "configuration reloaded; restart the agent to apply the remaining changes"
             );
         }

@@ -1,5 +1,5 @@
-//! The workers' shared queue: a stack of directories and files, so that the walk goes depth first
-//! and little is open at once, and before it the pieces of large files that are in memory already.
+//! The workers' shared task queue. Directories and files are on a stack, so that the walk is depth-first and few
+//! directories are open at once. Pieces of large files come first, because they already occupy memory.
 
 use super::{
     content::{piece::Piece, stream::StreamProducer},
@@ -12,19 +12,19 @@ use std::{collections::VecDeque, sync::Arc};
 
 /// A unit of work.
 pub(super) enum Task {
-    /// Begin the directory at an index of a section, which is on that device.
+    /// List the directory at an index of a section. The last field is its device number.
     List(Arc<Section>, u32, u64),
-    /// Begin the next section of a wide directory.
+    /// Start the next section of a large directory.
     Next(Arc<Directory>),
-    /// Read these small files of a section, by index.
+    /// Read the small files at these indexes of a section.
     Small(Arc<Section>, Vec<u32>),
     /// Read one large file of a section.
     Large(Arc<Section>, u32),
-    /// Try a file again that was leased to a client of a file server.
+    /// Retry a file that was leased to a client of a file server.
     Leased(Leased),
     /// Store a piece of a large file.
     Piece(Piece),
-    /// Read streams, which become trees next to those of the top section.
+    /// Read streams, which become trees in addition to those of the top section.
     Streams(Arc<Section>, StreamProducer),
 }
 
@@ -34,13 +34,13 @@ struct State {
     pieces: VecDeque<Piece>,
     piece_bytes: usize,
     leased: LeasedFiles,
-    /// Tasks taken and not yet done: they may push more.
+    /// The number of tasks that are running. They may push more tasks.
     active: usize,
     stopped: bool,
 }
 
-/// The queue. Its stack is bounded by the depth of the tree times the few sections that may be open of each
-/// directory on the path, which the walk holds anyway: a task at most for each entry of a section.
+/// The task queue. The stack holds at most one task for each entry of an open section. It is therefore bounded by the
+/// tree's depth times the few open sections per directory, which the walk keeps in memory anyway.
 #[derive(Default)]
 pub(super) struct Queue {
     state: Mutex<State>,
@@ -48,7 +48,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Adds tasks; the last is taken first.
+    /// Adds tasks. The last one is taken first.
     pub fn push_tasks(&self, tasks: Vec<Task>) {
         if tasks.is_empty() {
             return;
@@ -57,7 +57,7 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// Adds a piece if there is room; gives it back otherwise, for the caller to store itself.
+    /// Queues a piece. Returns it instead if the queue is full, so that the caller stores it.
     pub fn offer_piece(&self, piece: Piece) -> Option<Piece> {
         let mut state = self.state.lock();
         let len = piece.len();
@@ -71,12 +71,13 @@ impl Queue {
         None
     }
 
-    /// Keeps a leased file until it is due; gives it back if it can keep no more.
+    /// Holds a leased file until its retry is due. Returns it instead if too many are waiting.
     pub fn keep_leased(&self, file: Leased) -> Option<Leased> {
         self.state.lock().leased.add(file)
     }
 
-    /// The next task; waits while others may still add some; `None` when all is done or stopped.
+    /// Returns the next task, and waits while running tasks may still add one. Returns `None` when all work is done or
+    /// the queue is stopped.
     pub fn take(&self) -> Option<Task> {
         let mut state = self.state.lock();
         loop {
@@ -105,7 +106,7 @@ impl Queue {
         }
     }
 
-    /// A taken task is done, with all that it added.
+    /// Marks a task as finished. It must already have pushed its follow-up tasks.
     pub fn done(&self) {
         let mut state = self.state.lock();
         state.active -= 1;
@@ -114,7 +115,7 @@ impl Queue {
         }
     }
 
-    /// Wakes everyone to stop.
+    /// Stops the queue and wakes all waiting workers.
     pub fn stop(&self) {
         self.state.lock().stopped = true;
         self.changed.notify_all();

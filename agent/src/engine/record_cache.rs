@@ -1,8 +1,9 @@
-//! Records by chunk id, kept on the agent's disk between runs: nodes of the last snapshot as they were
-//! sealed, so that a run over an unchanged tree needs nothing from the network; and signatures of
-//! segments, by which changes are found without the old bytes. Losing a cache costs time, never
-//! correctness: its readers check every record against the id it was asked for. So nothing that goes wrong
-//! with it, a full disk for one, is an error: a run that cannot use it goes on without.
+//! An on-disk cache of records, keyed by chunk ID, that persists between runs. The agent has two: the sealed nodes of
+//! the last snapshot, so that a run over an unchanged tree fetches nothing; and segment signatures, which locate
+//! changes without the old bytes.
+//!
+//! Losing a cache costs time but never correctness, because readers verify every record against its ID. Failures such
+//! as a full disk are therefore not errors: the run continues without the cache.
 
 use holdfast_core::ChunkId;
 use parking_lot::Mutex;
@@ -14,29 +15,30 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Begins the file; another version of it is as if it were empty.
+/// The file header. A file with a different header is treated as empty.
 const MAGIC: &[u8; 8] = b"HFCACHE\x01";
-/// Before each record: its length and its id.
+/// The size of a record's header, which holds its length and its ID.
 const HEAD_LEN: usize = 4 + ChunkId::LEN;
-/// Bytes collected before they are written.
+/// The number of bytes that are buffered before a write.
 const WRITE_BUFFER: usize = 256 * 1024;
-/// Longest record: a node's blob.
+/// Maximum size of a record. The largest records are node blobs.
 const RECORD_MAX: u32 = 4 << 20;
-/// Most records: what a table of 2^20 places takes, 25 MiB. Beyond it they are as if they were lost.
+/// Maximum number of records: the capacity of a hash table with 2^20 buckets, which takes 25 MiB. Further records are
+/// not cached.
 const RECORDS_MAX: usize = (1 << 20) / 8 * 7;
-/// A cache more than this many times as large as what it is used for is written anew.
+/// The file is compacted when it is more than this many times as large as its used records.
 const WASTE_MAX: u64 = 3;
 
-/// What survives when the file is written anew.
+/// Which records survive when the file is compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
-    /// What this run used.
+    /// The records that this run used.
     Used,
-    /// That, and the newest of the rest.
+    /// The records that this run used, and the newest of the others.
     Newest,
 }
 
-/// Where a record's content stands in the file.
+/// The location of a record's content in the file.
 #[derive(Clone, Copy)]
 struct Place {
     offset: u64,
@@ -45,18 +47,18 @@ struct Place {
 }
 
 struct State {
-    /// By the first 8 bytes of the id: half of the memory, and the whole id stands in the file.
+    /// Keyed by the first 8 bytes of the ID, which halves the memory. The full ID is in the file.
     places: HashMap<u64, Place>,
     end: u64,
     buffer: Vec<u8>,
-    /// Nothing is added any more: there is no file, or no room for it to grow.
+    /// No more records are added, because the file could not be opened or cannot grow.
     is_closed: bool,
 }
 
 /// The cache of one source.
 pub struct RecordCache {
     path: PathBuf,
-    /// None where it could not be opened.
+    /// `None` if the file could not be opened.
     file: Option<File>,
     keep: Keep,
     max: u64,
@@ -64,18 +66,18 @@ pub struct RecordCache {
 }
 
 impl RecordCache {
-    /// Opens or makes the cache file of at most `max` bytes. What does not parse at its end is cut off.
+    /// Opens or creates a cache file of at most `max` bytes. Invalid data at its end is truncated.
     #[must_use]
     pub fn open(path: &Path, keep: Keep, max: u64) -> Self {
-        let (file, places, end) = match open_file(path, max) {
-            Ok((file, places, end)) => (Some(file), places, end),
+        let (file, index, end) = match open_file(path, max) {
+            Ok((file, index, end)) => (Some(file), index, end),
             Err(error) => {
                 warn(path, &error);
                 (None, HashMap::new(), 0)
             }
         };
         let state = State {
-            places,
+            places: index,
             end: end.max(MAGIC.len() as u64),
             buffer: Vec::new(),
             is_closed: file.is_none(),
@@ -89,20 +91,20 @@ impl RecordCache {
         }
     }
 
-    /// A record, if it is here.
+    /// Returns a record, if it is cached, and marks it as used.
     pub fn get(&self, id: &ChunkId) -> Option<Vec<u8>> {
         let mut state = self.state.lock();
         let flushed = state.end - state.buffer.len() as u64;
-        let place = state.places.get_mut(&short(id))?;
-        place.used = true;
-        let place = *place;
-        let mut record = vec![0; ChunkId::LEN + place.len as usize];
-        // The id stands right before the content.
-        let from = place.offset - ChunkId::LEN as u64;
+        let location = state.places.get_mut(&short(id))?;
+        location.used = true;
+        let location = *location;
+        let mut record = vec![0; ChunkId::LEN + location.len as usize];
+        // The ID directly precedes the content.
+        let from = location.offset - ChunkId::LEN as u64;
         if from >= flushed {
-            let at = (from - flushed) as usize;
-            let end = at + record.len();
-            record.copy_from_slice(state.buffer.get(at..end)?);
+            let start = (from - flushed) as usize;
+            let end = start + record.len();
+            record.copy_from_slice(state.buffer.get(start..end)?);
         } else {
             drop(state);
             self.file.as_ref()?.read_exact_at(&mut record, from).ok()?;
@@ -111,19 +113,19 @@ impl RecordCache {
         (record == id.as_bytes()).then_some(content)
     }
 
-    /// Whether a record is here; if so, it counts as used.
+    /// Marks a record as used. Returns whether it is cached.
     pub fn touch(&self, id: &ChunkId) -> bool {
         let mut state = self.state.lock();
-        let place = state.places.get_mut(&short(id));
-        place.map(|place| place.used = true).is_some()
+        let location = state.places.get_mut(&short(id));
+        location.map(|location| location.used = true).is_some()
     }
 
-    /// Adds a record that is made of these parts, unless it is here or there is no room for it.
+    /// Adds the concatenation of `parts` as a record, unless it is already cached or the cache is full.
     pub fn put(&self, id: &ChunkId, parts: &[&[u8]]) {
         let mut state = self.state.lock();
         let len: usize = parts.iter().map(|part| part.len()).sum();
-        if let Some(place) = state.places.get_mut(&short(id)) {
-            place.used = true;
+        if let Some(location) = state.places.get_mut(&short(id)) {
+            location.used = true;
             return;
         }
         let is_full = state.end + (HEAD_LEN + len) as u64 > self.max || state.places.len() >= RECORDS_MAX;
@@ -133,67 +135,75 @@ impl RecordCache {
         state.buffer.extend_from_slice(&(len as u32).to_le_bytes());
         state.buffer.extend_from_slice(id.as_bytes());
         parts.iter().for_each(|part| state.buffer.extend_from_slice(part));
-        let place = Place {
+        let location = Place {
             offset: state.end + HEAD_LEN as u64,
             len: len as u32,
             used: true,
         };
         state.end += (HEAD_LEN + len) as u64;
-        state.places.insert(short(id), place);
+        state.places.insert(short(id), location);
         if state.buffer.len() >= WRITE_BUFFER {
             self.write_out(&mut state);
         }
     }
 
-    /// Writes what is buffered. What cannot be written is forgotten, and nothing is added after it.
+    /// Writes the buffered records. On failure they are discarded, and no more records are added.
     fn write_out(&self, state: &mut State) {
         let Some(file) = &self.file else { return };
-        let at = state.end - state.buffer.len() as u64;
-        if let Err(error) = file.write_all_at(&state.buffer, at) {
+        let offset = state.end - state.buffer.len() as u64;
+        if let Err(error) = file.write_all_at(&state.buffer, offset) {
             warn(&self.path, &error);
-            state.places.retain(|_, place| place.offset < at);
-            state.end = at;
+            state.places.retain(|_, location| location.offset < offset);
+            state.end = offset;
             state.is_closed = true;
-            // The next run would cut it off too.
-            let _ = file.set_len(at);
+            // Errors are ignored, because the next run would also truncate the file.
+            let _ = file.set_len(offset);
         }
         state.buffer.clear();
     }
 
-    /// Writes what is buffered, and the whole file anew when most of it is no longer used. Nothing
-    /// here need survive a power cut, so nothing is synced.
+    /// Writes the buffered records, and compacts the file if most of it is unused. The cache need not survive a power
+    /// cut, so nothing is synced.
     pub fn finish(&self) {
         let mut state = self.state.lock();
         self.write_out(&mut state);
         if let (Some(file), Some(kept)) = (&self.file, self.worth_keeping(&state)) {
-            let fresh = self.path.with_extension("new");
-            if let Err(error) = write_anew(file, &kept, &fresh).and_then(|()| replace(&fresh, &self.path)) {
+            let new_path = self.path.with_extension("new");
+            if let Err(error) =
+                write_anew(file, &kept, &new_path).and_then(|()| replace(&new_path, &self.path))
+            {
                 warn(&self.path, &error);
-                let _ = std::fs::remove_file(&fresh);
+                let _ = std::fs::remove_file(&new_path);
             }
         }
     }
 
-    /// What a new file would hold, in the order of this one; `None` when none is needed.
+    /// Returns the records that a compaction keeps, in file order, or `None` if no compaction is needed.
     fn worth_keeping(&self, state: &State) -> Option<Vec<Place>> {
-        let mut places: Vec<Place> = state.places.values().copied().collect();
-        let live: u64 = places.iter().filter(|p| p.used).map(|p| u64::from(p.len)).sum();
-        let mut left = match self.keep {
-            Keep::Used if state.end <= live.saturating_mul(WASTE_MAX) + WRITE_BUFFER as u64 => return None,
+        let mut locations: Vec<Place> = state.places.values().copied().collect();
+        let used_bytes: u64 = locations
+            .iter()
+            .filter(|p| p.used)
+            .map(|p| u64::from(p.len))
+            .sum();
+        let mut budget = match self.keep {
+            Keep::Used if state.end <= used_bytes.saturating_mul(WASTE_MAX) + WRITE_BUFFER as u64 => {
+                return None;
+            }
             Keep::Used => 0,
             Keep::Newest if state.end + WRITE_BUFFER as u64 <= self.max => return None,
-            Keep::Newest => (self.max / 2).saturating_sub(live),
+            Keep::Newest => (self.max / 2).saturating_sub(used_bytes),
         };
-        places.sort_unstable_by_key(|place| std::cmp::Reverse(place.offset));
-        places.retain(|place| {
-            let fits = u64::from(place.len) <= left;
-            if fits && !place.used {
-                left -= u64::from(place.len);
+        locations.sort_unstable_by_key(|location| std::cmp::Reverse(location.offset));
+        locations.retain(|location| {
+            let fits = u64::from(location.len) <= budget;
+            if fits && !location.used {
+                budget -= u64::from(location.len);
             }
-            place.used || fits
+            location.used || fits
         });
-        places.reverse();
-        Some(places)
+        locations.reverse();
+        Some(locations)
     }
 }
 
@@ -202,7 +212,7 @@ fn warn(path: &Path, error: &io::Error) {
     tracing::warn!(%path, %error, "cannot write a cache; backups continue but take longer");
 }
 
-/// The file, the records in it, and where they end: 0 when it is new.
+/// Opens the file. Returns it, its record index and the end of its last record, which is 0 for a new file.
 fn open_file(path: &Path, max: u64) -> io::Result<(File, HashMap<u64, Place>, u64)> {
     let file = OpenOptions::new()
         .read(true)
@@ -212,7 +222,7 @@ fn open_file(path: &Path, max: u64) -> io::Result<(File, HashMap<u64, Place>, u6
         .mode(0o600)
         .open(path)?;
     let len = file.metadata()?.len();
-    let (places, end) = if len > max.saturating_mul(2) {
+    let (index, end) = if len > max.saturating_mul(2) {
         (HashMap::new(), 0)
     } else {
         scan(&file, len)
@@ -221,23 +231,23 @@ fn open_file(path: &Path, max: u64) -> io::Result<(File, HashMap<u64, Place>, u6
     if end == 0 {
         file.write_all_at(MAGIC, 0)?;
     }
-    Ok((file, places, end))
+    Ok((file, index, end))
 }
 
-/// Writes some records of a file into a new one.
+/// Copies the `kept` records into a new file at `path`.
 fn write_anew(file: &File, kept: &[Place], path: &Path) -> io::Result<()> {
-    let mut fresh = OpenOptions::new()
+    let mut new_file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
         .open(path)?;
-    fresh.write_all(MAGIC)?;
+    new_file.write_all(MAGIC)?;
     let mut record = Vec::new();
-    for place in kept {
-        record.resize(HEAD_LEN + place.len as usize, 0);
-        file.read_exact_at(&mut record, place.offset - HEAD_LEN as u64)?;
-        fresh.write_all(&record)?;
+    for location in kept {
+        record.resize(HEAD_LEN + location.len as usize, 0);
+        file.read_exact_at(&mut record, location.offset - HEAD_LEN as u64)?;
+        new_file.write_all(&record)?;
     }
     Ok(())
 }
@@ -249,38 +259,39 @@ fn short(id: &ChunkId) -> u64 {
 
 #[allow(
     clippy::disallowed_methods,
-    reason = "a cache that may be lost: the directory need not be synced"
+    reason = "the cache may be lost, so the directory need not be synced"
 )]
 fn replace(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)
 }
 
-/// Reads record after record; stops at the first that does not fit. 0 for a file that is none of ours.
+/// Indexes the records up to the first invalid one, and returns the offset at which they end. The offset is 0 if the
+/// file header does not match.
 fn scan(file: &File, len: u64) -> (HashMap<u64, Place>, u64) {
-    let mut places = HashMap::new();
+    let mut index = HashMap::new();
     let mut magic = [0; MAGIC.len()];
     if file.read_exact_at(&mut magic, 0).is_err() || &magic != MAGIC {
-        return (places, 0);
+        return (index, 0);
     }
-    let mut at = MAGIC.len() as u64;
-    let mut head = [0; HEAD_LEN];
-    while at + HEAD_LEN as u64 <= len && file.read_exact_at(&mut head, at).is_ok() {
-        let [a, b, c, d, id @ ..] = head;
+    let mut position = MAGIC.len() as u64;
+    let mut header = [0; HEAD_LEN];
+    while position + HEAD_LEN as u64 <= len && file.read_exact_at(&mut header, position).is_ok() {
+        let [a, b, c, d, id @ ..] = header;
         let record_len = u32::from_le_bytes([a, b, c, d]);
-        let offset = at + HEAD_LEN as u64;
+        let offset = position + HEAD_LEN as u64;
         let is_torn = record_len > RECORD_MAX || offset + u64::from(record_len) > len;
-        if is_torn || places.len() >= RECORDS_MAX {
+        if is_torn || index.len() >= RECORDS_MAX {
             break;
         }
-        let place = Place {
+        let location = Place {
             offset,
             len: record_len,
             used: false,
         };
-        places.insert(short(&ChunkId(id)), place);
-        at = offset + u64::from(record_len);
+        index.insert(short(&ChunkId(id)), location);
+        position = offset + u64::from(record_len);
     }
-    (places, at)
+    (index, position)
 }
 
 #[cfg(test)]
@@ -376,7 +387,7 @@ mod tests {
         let cache = RecordCache::open(&path, Keep::Used, 1 << 30);
         (0..3000).for_each(|n| put(&cache, n));
         cache.finish();
-        // A file that is only open for reading refuses what a full disk does.
+        // Writes to a read-only file fail as they would on a full disk.
         let mut cache = RecordCache::open(&path, Keep::Used, 1 << 30);
         cache.file = Some(File::open(&path).unwrap());
         (3000..9000).for_each(|n| put(&cache, n));
@@ -385,9 +396,9 @@ mod tests {
         cache.finish();
         let cache = RecordCache::open(&path, Keep::Used, 1 << 30);
         assert!(holds(&cache, 2999) && !holds(&cache, 3000));
-        let nowhere = RecordCache::open(&dir.path().join("no/nodes"), Keep::Newest, 1 << 30);
-        put(&nowhere, 1);
-        nowhere.finish();
-        assert!(!holds(&nowhere, 1));
+        let unopenable = RecordCache::open(&dir.path().join("no/nodes"), Keep::Newest, 1 << 30);
+        put(&unopenable, 1);
+        unopenable.finish();
+        assert!(!holds(&unopenable, 1));
     }
 }

@@ -1,25 +1,25 @@
-//! Counters of a run, read by progress reports while it goes on.
+//! The counters of a backup run, which progress reports read while it is running.
 
 use holdfast_proto::v1::RunStats;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Declares the counters once: fields, addition and the wire form.
+/// Generates `Stats`, its conversion to the wire form and its reset from one list of counters.
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// Counters of a run; see the wire form for their meaning.
+        /// The counters of a run. The wire form defines their meaning.
         #[derive(Debug, Default)]
         pub struct Stats {
             $($(#[$doc])* pub $name: AtomicU64,)*
         }
 
         impl Stats {
-            /// The counts now.
+            /// Returns the current values.
             #[must_use]
             pub fn snapshot(&self) -> RunStats {
                 RunStats { $($name: self.$name.load(Ordering::Relaxed),)* }
             }
 
-            /// Back to zero, for a second pass over the same source.
+            /// Sets all counters to zero, for a second pass over the same source.
             pub fn reset(&self) {
                 $(self.$name.store(0, Ordering::Relaxed);)*
             }
@@ -34,27 +34,27 @@ counters! {
     dirs,
     /// Symbolic links.
     symlinks,
-    /// Devices and pipes.
+    /// Devices and FIFOs.
     others,
-    /// Sockets, and what rules left out.
+    /// Sockets, and entries that the rules excluded.
     skipped,
     /// Apparent size of all files.
     bytes,
-    /// Files taken over without reading.
+    /// Unchanged files, which were reused without reading.
     files_unchanged,
     /// Bytes read.
     bytes_read,
     /// Chunks that were new.
     chunks_new,
-    /// Their raw size.
+    /// Uncompressed size of the new chunks.
     bytes_new,
     /// Bytes sent in packs.
     bytes_stored,
-    /// Files that were gone when their turn came.
+    /// Files that were deleted before they could be read.
     files_vanished,
-    /// Files stored as they were read while they changed.
+    /// Files that were stored although they changed during the read.
     files_changing,
-    /// What could not be read.
+    /// Paths that could not be read.
     unreadable,
     /// Packs sent.
     packs,
@@ -65,21 +65,22 @@ pub(crate) fn add(counter: &AtomicU64, value: u64) {
     counter.fetch_add(value, Ordering::Relaxed);
 }
 
-/// What a progress report shows.
+/// The values that a progress report shows.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Progress {
-    /// Files done.
+    /// Files processed.
     pub files: u64,
-    /// Bytes done: read or taken over.
+    /// Bytes processed, whether read or reused.
     pub bytes: u64,
     /// Bytes sent.
     pub sent: u64,
 }
 
 impl Stats {
-    /// Begins to count what is there anew; what was read and sent stays counted. Gives the files that were unchanged so far.
+    /// Resets the counters for another walk of the source, except those of the data that was read and sent. Returns the
+    /// number of unchanged files before the reset.
     pub fn look_again(&self) -> u64 {
-        let sums = [
+        let cumulative = [
             &self.bytes_read,
             &self.chunks_new,
             &self.bytes_new,
@@ -87,15 +88,15 @@ impl Stats {
             &self.packs,
         ];
         let unchanged = self.files_unchanged.load(Ordering::Relaxed);
-        let kept = sums.map(|sum| sum.load(Ordering::Relaxed));
+        let saved = cumulative.map(|counter| counter.load(Ordering::Relaxed));
         self.reset();
-        for (sum, kept) in sums.into_iter().zip(kept) {
-            sum.store(kept, Ordering::Relaxed);
+        for (counter, saved) in cumulative.into_iter().zip(saved) {
+            counter.store(saved, Ordering::Relaxed);
         }
         unchanged
     }
 
-    /// The progress now.
+    /// Returns the current progress.
     #[must_use]
     pub fn progress(&self) -> Progress {
         Progress {

@@ -1,4 +1,5 @@
-//! A worker: takes tasks until there are none, and stops everyone at the first failure.
+//! The worker loop, which runs tasks until none remain and stops the run at the first failure. Also reads batches of
+//! small files.
 
 use super::{
     Shared,
@@ -34,15 +35,15 @@ use std::{
     sync::Arc,
 };
 
-/// Works until the queue is empty or stopped.
+/// Runs tasks until the queue is empty or stopped.
 pub(super) fn run(shared: &Shared) {
-    let _working = shared.settings.limits.enter();
+    let _worker_guard = shared.settings.limits.enter();
     let mut sink = match Sink::new(shared) {
         Ok(sink) => sink,
         Err(error) => return shared.fail(error),
     };
     while let Some(task) = shared.queue.take() {
-        let done = shared.check_cancelled().and_then(|()| match task {
+        let result = shared.check_cancelled().and_then(|()| match task {
             Task::List(section, index, dev) => Directory::list(shared, &mut sink, &section, index, dev),
             Task::Next(directory) => directory.next(shared, &mut sink),
             Task::Small(section, indexes) => read_small(shared, &mut sink, &section, &indexes),
@@ -55,31 +56,31 @@ pub(super) fn run(shared: &Shared) {
                 top,
             }),
         });
-        if let Err(error) = done {
+        if let Err(error) = result {
             shared.fail(error);
         }
         shared.queue.done();
     }
 }
 
-/// A small file that was read: its entry without content, and where its bytes are.
+/// A small file that was read: its entry without content, and the range of its bytes in the arena.
 struct ReadFile {
     index: u32,
     entry: Entry,
     bytes: Range<usize>,
 }
 
-/// What one file was while it was read.
+/// The result of the final attempt to read a small file.
 struct Stable {
     entry: Entry,
     bytes: Range<usize>,
     stat: Stat,
     found: Found,
-    /// What is wrong with its bytes.
+    /// The problems found in the file's content.
     problems: Vec<String>,
 }
 
-/// Reads a batch of small files of one section, then stores what is new among them.
+/// Reads a batch of small files of one section, then stores those whose content is new.
 fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes: &[u32]) -> Result<()> {
     let mut arena = std::mem::take(&mut sink.arena);
     arena.clear();
@@ -95,8 +96,8 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
             for index in indexes {
                 if error == rustix::io::Errno::NOENT {
                     add(&shared.stats.files_vanished, 1);
-                } else if let Some(known) = section.entry(*index) {
-                    let path = section.directory.path().join(OsStr::from_bytes(&known.name));
+                } else if let Some(listed) = section.entry(*index) {
+                    let path = section.directory.path().join(OsStr::from_bytes(&listed.name));
                     section.directory.report(shared, &path, &error.to_string());
                 }
                 section.fill(*index, None);
@@ -122,10 +123,12 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
             len: bytes.len() as u32,
         });
         if let EntryKind::File {
-            size: place, content, ..
+            size: entry_size,
+            content,
+            ..
         } = &mut file.entry.kind
         {
-            *place = size;
+            *entry_size = size;
             *content = Content::Inline(chunks.into_iter().collect());
         }
         add(&shared.stats.files, 1);
@@ -137,7 +140,8 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
     section.part_done(shared, sink)
 }
 
-/// Reads one file to the end of the arena; `None` when it is left out, which is then counted.
+/// Appends one file's content to the arena. Returns `None` if the file was omitted, which is counted, or was queued
+/// again.
 fn read_one(
     shared: &Shared,
     section: &Arc<Section>,
@@ -146,26 +150,26 @@ fn read_one(
     arena: &mut Vec<u8>,
 ) -> Option<ReadFile> {
     let directory = &section.directory;
-    let known = section.entry(index)?;
-    let path = dir_path.join(OsStr::from_bytes(&known.name));
+    let listed = section.entry(index)?;
+    let path = dir_path.join(OsStr::from_bytes(&listed.name));
     let rules = &shared.settings.selection.roots[directory.root].rules;
-    match read_until_stable(shared, dir, &known, arena, rules, &path) {
-        Ok(Some(stable)) => {
+    match read_until_stable(shared, dir, &listed, arena, rules, &path) {
+        Ok(Some(attempt)) => {
             let Stable {
                 entry,
                 bytes,
                 stat,
-                found,
+                found: attributes,
                 problems,
-            } = stable;
+            } = attempt;
             if entry.changed_while_read {
                 add(&shared.stats.files_changing, 1);
             }
-            (shared.density).examine(Method::of_file(rules, &known.name), &arena[bytes.clone()]);
+            (shared.density).examine(Method::of_file(rules, &listed.name), &arena[bytes.clone()]);
             for problem in problems {
                 directory.report_flaw(shared, &path, &problem);
             }
-            let entry = directory.with_found(shared, &path, entry, &stat, found);
+            let entry = directory.with_found(shared, &path, entry, &stat, attributes);
             Some(ReadFile { index, entry, bytes })
         }
         Ok(None) => {
@@ -173,7 +177,7 @@ fn read_one(
             section.fill(index, None);
             None
         }
-        // Leased to a client of a file server.
+        // The file is leased to a client of a file server.
         Err(rustix::io::Errno::AGAIN) => {
             section.hand_out_alone(shared, index);
             None
@@ -186,19 +190,19 @@ fn read_one(
     }
 }
 
-/// Reads a file again while it changes, a bounded number of times; one of a live root only once. `None` when it is
-/// gone, or is no longer a regular file.
+/// Reads a file, and repeats that a bounded number of times while it changes. A file of a live root is read only once.
+/// Returns `None` if the file no longer exists or is no longer a regular file.
 fn read_until_stable(
     shared: &Shared,
     dir: &OwnedFd,
-    known: &Entry,
+    listed: &Entry,
     arena: &mut Vec<u8>,
     rules: &Rules,
     path: &Path,
 ) -> rustix::io::Result<Option<Stable>> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK;
-    let open = |flags| rustix::fs::openat(dir, known.name.as_slice(), flags, Mode::empty());
-    let fd = match shared.access_times.open(known.uid, flags, open) {
+    let open = |flags| rustix::fs::openat(dir, listed.name.as_slice(), flags, Mode::empty());
+    let fd = match shared.access_times.open(listed.uid, flags, open) {
         Ok(fd) => fd,
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::LOOP) => return Ok(None),
         Err(error) => return Err(error),
@@ -219,23 +223,23 @@ fn read_until_stable(
         }
         let read = read_whole(&fd, before.st_size as usize, arena)?;
         shared.pay_for_reading(read);
-        let mut checked = Checked::default();
+        let mut checksums = Checked::default();
         if is_live {
-            // What was appended meanwhile may be half a page.
+            // Data that was appended during the read may be a partial page.
             arena.truncate(arena.len().min(start + before.st_size as usize));
             if let Some(relation) = rules.relation(path) {
-                relation.check(&fd, 0, &mut arena[start..], &mut checked)?;
+                relation.check(&fd, 0, &mut arena[start..], &mut checksums)?;
             }
         }
-        let found = Found::read(shared, Handle::Open(fd.as_fd()), false);
+        let attributes = Found::read(shared, Handle::Open(fd.as_fd()), false);
         let after = rustix::fs::fstat(&fd)?;
         let changed =
-            !is_settled || is_changed(&before, &after) || read as i64 != before.st_size || checked.is_torn;
+            !is_settled || is_changed(&before, &after) || read as i64 != before.st_size || checksums.is_torn;
         if !changed || is_live || attempt == REREADS {
-            let kind = known.kind.clone();
+            let kind = listed.kind.clone();
             return Ok(Some(Stable {
                 entry: entry_read(
-                    known.name.clone(),
+                    listed.name.clone(),
                     &before,
                     kind,
                     changed && !is_live,
@@ -243,33 +247,33 @@ fn read_until_stable(
                 ),
                 bytes: start..arena.len(),
                 stat: before,
-                found,
-                problems: checked.problems,
+                found: attributes,
+                problems: checksums.problems,
             }));
         }
     }
     Ok(None)
 }
 
-/// Reads from the start, at most one chunk: a file that has grown beyond that is stored up to there
-/// and marked as changed.
+/// Reads a file from its start, up to the maximum chunk size. A file that has grown beyond that is stored truncated and
+/// marked as changed.
 fn read_whole(fd: &OwnedFd, size: usize, arena: &mut Vec<u8>) -> rustix::io::Result<usize> {
     let start = arena.len();
     arena.reserve(size.min(limits::CHUNK_MAX) + 1);
     loop {
-        let have = arena.len() - start;
-        let room = limits::CHUNK_MAX - have;
-        if room == 0 {
-            return Ok(have);
+        let filled = arena.len() - start;
+        let remaining = limits::CHUNK_MAX - filled;
+        if remaining == 0 {
+            return Ok(filled);
         }
         if arena.capacity() == arena.len() {
-            arena.reserve(room.min(64 * 1024));
+            arena.reserve(remaining.min(64 * 1024));
         }
-        let read = rustix::io::pread(fd, rustix::buffer::spare_capacity(arena), have as u64)?;
+        let read = rustix::io::pread(fd, rustix::buffer::spare_capacity(arena), filled as u64)?;
         if arena.len() - start > limits::CHUNK_MAX {
             arena.truncate(start + limits::CHUNK_MAX);
         }
-        // The attributes are looked at again afterwards: they tell of what was appended meanwhile.
+        // Stop at the expected size: the caller's second `fstat` detects any data appended since.
         if read == 0 || arena.len() - start == size {
             return Ok(arena.len() - start);
         }

@@ -5,10 +5,10 @@ use holdfast_core::{StreamRange, UnixMillis, limits::PROBLEM_TEXT_MAX};
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
-/// Most warnings, and most problems, in one report.
+/// Maximum number of warnings, and of problems, in one report.
 const TEXTS_MAX: usize = 8;
 
-/// What a follower is doing.
+/// The state of a follower.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FollowerState {
     /// It is connecting.
@@ -22,10 +22,10 @@ pub enum FollowerState {
     Failed,
 }
 
-/// What a follower reports about itself. Each run starts with an empty report.
+/// The status that a follower reports about itself. Each run starts with an empty report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FollowerReport {
-    /// What it is doing.
+    /// The follower's state.
     pub state: FollowerState,
     /// Bytes at the source that were not appended yet.
     pub lag_bytes: u64,
@@ -35,7 +35,7 @@ pub struct FollowerReport {
     pub detail: String,
     /// Conditions that do not affect protection yet.
     pub warnings: Vec<String>,
-    /// Conditions that do.
+    /// Conditions that affect protection.
     pub problems: Vec<String>,
 }
 
@@ -50,7 +50,7 @@ pub struct Gap {
     pub reason: String,
 }
 
-/// Everything in a report that is not saved.
+/// The parts of a follower's report that are kept only in memory.
 #[derive(Default)]
 pub(crate) struct Status {
     current: FollowerReport,
@@ -59,12 +59,12 @@ pub(crate) struct Status {
     is_removing: bool,
     durable: Option<StreamRange>,
     is_synchronous: bool,
-    /// The last state that was reported, and since when.
+    /// The last state that was reported, and the time at which it began.
     shown: (&'static str, UnixMillis),
 }
 
 impl Status {
-    /// A run or a clean-up begins.
+    /// Starts an empty report for a new run or clean-up.
     pub fn begin(&mut self, is_removing: bool) {
         if self.is_removing != is_removing {
             self.failed = None;
@@ -82,7 +82,7 @@ impl Status {
         }
     }
 
-    /// A run has failed. Returns false if the previous one failed with the same error.
+    /// Records that a run has failed. Returns false if the previous run failed with the same error.
     pub fn fail(&mut self, error: String) -> bool {
         let is_new = self
             .failed
@@ -96,7 +96,7 @@ impl Status {
         is_new
     }
 
-    /// The journal was reset.
+    /// Clears the durable position after the journal was reset.
     pub fn forget_position(&mut self) {
         self.durable = None;
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
 const FILE: &str = "report.json";
-/// Longest file that is read.
+/// Maximum size of the file that is read.
 const FILE_MAX: usize = 1 << 20;
 /// How many of the most recent gaps are kept.
 const GAPS_MAX: usize = 32;
@@ -20,12 +20,12 @@ pub(crate) struct Saved {
     pub generation: u64,
     pub gaps: Vec<Gap>,
     pub needs_backup_since: UnixMillis,
-    /// That of the last writer. It is needed to seal the tail while the server is down.
+    /// The system ID of the last writer. It is needed to seal the stream tail while the server is down.
     pub system_id: u64,
 }
 
 impl Saved {
-    /// A gap that a retry reports again replaces the earlier report.
+    /// Adds a gap. A gap that a retry reports again replaces the earlier report.
     pub(super) fn add_gap(&mut self, gap: Gap) {
         let reason = shortened(&gap.reason);
         self.gaps
@@ -35,7 +35,7 @@ impl Saved {
     }
 }
 
-/// [`Saved`] and its file.
+/// A [`SavedReport`] and the file in which it is stored.
 pub(crate) struct SavedFile {
     path: PathBuf,
     saved: Mutex<Saved>,
@@ -44,7 +44,7 @@ pub(crate) struct SavedFile {
 }
 
 impl SavedFile {
-    /// A missing or damaged file counts as empty.
+    /// Loads the file in `dir`. A missing or damaged file counts as empty.
     pub(super) fn load(dir: &Path) -> Self {
         let path = dir.join(FILE);
         let bytes = durable::read(&path, FILE_MAX).unwrap_or_default();
@@ -59,7 +59,7 @@ impl SavedFile {
         self.saved.lock().clone()
     }
 
-    /// Starts with an empty report if the journal was reset. Blocks.
+    /// Starts with an empty report if the journal was reset, and returns whether it was. Blocks.
     pub fn use_generation(&self, generation: u64) -> bool {
         let is_new = self.saved.lock().generation != generation;
         if is_new {
@@ -73,12 +73,12 @@ impl SavedFile {
         is_new
     }
 
-    /// The file was removed with its directory.
+    /// Clears the saved state after the file was removed with its directory.
     pub fn forget(&self) {
         *self.saved.lock() = Saved::default();
     }
 
-    /// Writes the file if anything changes. Blocks.
+    /// Applies `change`, and writes the file if the state differs. Blocks.
     pub(super) fn update(&self, change: impl FnOnce(&mut Saved)) {
         let _writing = self.writing.lock();
         let before = self.get();

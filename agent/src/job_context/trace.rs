@@ -54,7 +54,7 @@ impl JobTrace {
             return;
         };
         drop(phase);
-        // Exiting the span moves its end time behind that of the last phase.
+        // Entering and exiting the span moves its end time after that of the last phase.
         let _entered = job.enter();
         let Some(result) = result else {
             return set_error(&job, "interrupted", "the agent is shutting down");

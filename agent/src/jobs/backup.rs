@@ -1,4 +1,4 @@
-//! One backup run: session, engine, root, commit.
+//! Runs one backup: opens a session, captures the source with the engine, builds the root object and commits it.
 
 pub use crate::sources::Work;
 
@@ -24,21 +24,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A session of an earlier, lost attempt may stand in the way until its lease ends.
+/// How long opening a session is retried. The session of an earlier, lost attempt may block the new one until its lease
+/// expires.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2 * limits::LEASE_TTL.as_secs());
-/// Longest pause between attempts to open a session or to commit: people wait for it.
+/// Maximum pause between attempts to open a session or to commit. It is short because users wait for the result.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// How long the post-hook waits for a cancelled backup to end. It exceeds the time that a command gets to terminate.
 const CANCEL_GRACE: Duration = Duration::from_secs(4);
 
-/// What a run left behind.
+/// The result of a committed backup.
 #[derive(Debug)]
 pub struct Done {
     /// The new snapshot.
     pub snapshot: SnapshotId,
-    /// Counters.
+    /// The backup's statistics.
     pub stats: RunStats,
-    /// Something could not be read.
+    /// Whether some of the source could not be read.
     pub partial: bool,
     /// Limitations of the snapshot that the operator should know.
     pub notes: Vec<String>,
@@ -46,10 +47,10 @@ pub struct Done {
     pub warnings: Vec<String>,
 }
 
-/// Backs a source up.
+/// Backs up a source, running its hooks before and after.
 ///
 /// # Errors
-/// When it is not allowed here, the controllers refuse, the lease is lost or the run is cancelled.
+/// If `agent.toml` does not allow the backup, the controllers refuse it, the lease is lost or the job is cancelled.
 pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<Done> {
     let labels = Labels {
         kind: work.recorded_kind(),
@@ -67,39 +68,39 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
         pre?;
         backup.await.map_err(AgentError::or_interruption)
     });
-    let (finished, exceeded) = tokio::select! {
+    let (finished, limit_error) = tokio::select! {
         biased;
-        done = &mut backup => (Some(done), None),
-        exceeded = hooks.wait_for_limit(context, &outage) => {
+        outcome = &mut backup => (Some(outcome), None),
+        limit_error = hooks.wait_for_limit(context, &outage) => {
             context.cancel.store(true, Ordering::Relaxed);
-            (tokio::time::timeout(CANCEL_GRACE, &mut backup).await.ok(), exceeded)
+            (tokio::time::timeout(CANCEL_GRACE, &mut backup).await.ok(), limit_error)
         }
     };
-    let error = finished.as_ref().and_then(|done| done.as_ref().err());
-    let kind = exceeded.as_ref().or(error).map(AgentError::kind);
-    let done = finished.as_ref().and_then(|done| done.as_ref().ok());
-    let result = match (done, kind) {
-        (Some(done), _) if done.partial => "partial",
+    let error = finished.as_ref().and_then(|outcome| outcome.as_ref().err());
+    let kind = limit_error.as_ref().or(error).map(AgentError::kind);
+    let outcome = finished.as_ref().and_then(|outcome| outcome.as_ref().ok());
+    let result = match (outcome, kind) {
+        (Some(outcome), _) if outcome.partial => "partial",
         (Some(_), _) => "succeeded",
         (None, Some(ErrorKind::Timeout)) => "failed",
         (None, _) if context.is_cancelled() || kind == Some(ErrorKind::Interrupted) => "interrupted",
         (None, _) => "failed",
     };
-    let snapshot = done.map(|done| done.snapshot);
+    let snapshot = outcome.map(|outcome| outcome.snapshot);
     context.trace.phase("post-hook");
     // A backup that hangs, for example on a network mount, must not delay the post-hook.
-    let done = async {
+    let outcome = async {
         match finished {
-            Some(done) => done,
+            Some(outcome) => outcome,
             None => backup.await,
         }
     };
-    let (done, post) = tokio::join!(done, hooks.run_post(result, snapshot, &context.cancel));
-    match (done.map_err(|error| exceeded.unwrap_or(error)), post) {
-        (done, Ok(())) => done,
-        (Ok(mut done), Err(post)) => {
-            done.warnings.push(post.to_string());
-            Ok(done)
+    let (outcome, post) = tokio::join!(outcome, hooks.run_post(result, snapshot, &context.cancel));
+    match (outcome.map_err(|error| limit_error.unwrap_or(error)), post) {
+        (outcome, Ok(())) => outcome,
+        (Ok(mut outcome), Err(post)) => {
+            outcome.warnings.push(post.to_string());
+            Ok(outcome)
         }
         // A post-hook that cannot be started has already failed the backup with this message.
         (Err(error), Err(post)) if error.to_string() == post.to_string() => Err(error),
@@ -118,9 +119,9 @@ async fn run_capture(
 ) -> Result<Done> {
     context.trace.phase("prepare");
     let mut capture = implementation.prepare(context, source).await?;
-    let done = run_session(context, source, labels, capture.as_mut(), outage).await;
-    capture.finish(done.is_ok()).await;
-    done
+    let outcome = run_session(context, source, labels, capture.as_mut(), outage).await;
+    capture.finish(outcome.is_ok()).await;
+    outcome
 }
 
 async fn run_session(
@@ -132,14 +133,14 @@ async fn run_session(
 ) -> Result<Done> {
     let connections = context.connect_data().await?;
     let system_id = capture.instance_id().unwrap_or(0);
-    let opened = open_session(context, &connections[0], source, system_id, outage).await?;
+    let session = open_session(context, &connections[0], source, system_id, outage).await?;
     outage.record(false);
-    // A lease that is lost stops the run at once.
+    // Losing the lease cancels the backup immediately.
     let renewal = lease::renew(
         Arc::clone(&context.state),
         context.tls.clone(),
-        opened.session.clone().unwrap_or_default(),
-        Duration::from_millis(opened.lease_ttl_ms),
+        session.session.clone().unwrap_or_default(),
+        Duration::from_millis(session.lease_ttl_ms),
         Arc::clone(&context.cancel),
         outage.clone(),
     );
@@ -147,21 +148,21 @@ async fn run_session(
         context,
         source,
         connections,
-        opened,
+        opened: session,
         labels,
     };
-    let done = run.execute(capture).await;
+    let outcome = run.execute(capture).await;
     renewal.abort();
-    if let Err(error) = &done {
+    if let Err(error) = &outcome {
         run.close(&error.to_string()).await;
     }
-    done
+    outcome
 }
 
-/// Looks whether a source can be backed up as it should be.
+/// Checks whether a source and its hooks are set up correctly for backups.
 ///
 /// # Errors
-/// When that cannot be found out, or no backup could be taken at all.
+/// If the check cannot be run, or no backup of the source is possible at all.
 pub async fn check(context: &JobContext, source: &SourceRef, work: &CheckWork) -> Result<JobResult> {
     let CheckWork { postgres, spec } = work.clone();
     let mut findings = sources::open(Work::from_wire(None, postgres, spec)?)?
@@ -199,26 +200,27 @@ async fn open_session(
             .open_session(request.clone())
             .await
         {
-            Ok(answer) => return Ok(answer.into_inner()),
+            Ok(response) => return Ok(response.into_inner()),
             Err(status) => Fault::from(status),
         };
         outage.record(fault.kind.is_transient());
-        let may_pass = fault.kind == ErrorKind::Conflict || fault.kind.is_transient();
-        if !may_pass || context.is_cancelled() || !backoff.pause().await {
+        let can_retry = fault.kind == ErrorKind::Conflict || fault.kind.is_transient();
+        if !can_retry || context.is_cancelled() || !backoff.pause().await {
             return Err(fault.into());
         }
         tracing::debug!(%fault, "waiting to open a session");
     }
 }
 
-/// What a commit records about the settings of the source.
+/// The source settings that a commit records.
 struct Labels {
     /// The source kind to record in the root.
     kind: Option<Name>,
-    /// See [`measures::selection`].
+    /// The result of [`measures::selection`] for the source.
     selection: u64,
 }
 
+/// One backup in an open session.
 struct Run<'a> {
     context: &'a JobContext,
     source: &'a SourceRef,
@@ -228,6 +230,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
+    /// Captures and commits the source, and repeats both while the controllers report missing chunks.
     async fn execute(&self, capture: &mut dyn Capture) -> Result<Done> {
         let parent = self.parent()?;
         let stats = Arc::clone(&self.context.stats);
@@ -235,7 +238,8 @@ impl Run<'_> {
         let mut missing = HashSet::new();
         for _ in 0..=limits::COMMIT_RETRIES {
             self.context.set_phase(Phase::Walk);
-            // Of a database all begins anew: what is read once its backup has ended is of another moment.
+            // A retry captures a database from the start: data read after its backup has ended would be from a
+            // different point in time.
             let writer = SnapshotWriter {
                 context: self.context,
                 source: self.source,
@@ -291,13 +295,15 @@ impl Run<'_> {
         )))
     }
 
-    /// The parent's root, if there is one and it is ours. It is a hint for speed and the link of a
-    /// chain: one that does not open is an error, since the chain would break unseen.
+    /// Returns the parent snapshot's root and its hash, if there is a parent. It must belong to this source.
+    ///
+    /// The parent speeds up the backup, and is also the previous link in the snapshot chain. A root that cannot be
+    /// opened is therefore an error, because the chain would otherwise break unnoticed.
     fn parent(&self) -> Result<Option<(Root, [u8; 32])>> {
-        let seen = self.context.state.head(self.source);
-        if self.opened.sequence <= seen {
+        let known_head = self.context.state.head(self.source);
+        if self.opened.sequence <= known_head {
             tracing::error!(
-                seen,
+                seen = known_head,
                 offered = self.opened.sequence,
                 "ALARM: the controllers show an older head of {} than this agent has seen; snapshots may have been rolled back",
                 self.source
@@ -315,6 +321,7 @@ impl Run<'_> {
         Ok(Some((root, Root::hash(&self.opened.parent_root))))
     }
 
+    /// Builds, encrypts and signs the snapshot's root object.
     fn root(
         &self,
         parent: Option<&(Root, [u8; 32])>,
@@ -361,7 +368,7 @@ impl Run<'_> {
         }
     }
 
-    /// The snapshot, or the chunks that must be sent again.
+    /// Commits the snapshot. Returns its ID, or the chunks that the controllers lack and that must be sent again.
     async fn commit(
         &self,
         root: Vec<u8>,
@@ -383,28 +390,28 @@ impl Run<'_> {
             measures: Some(measures::to_wire(&outcome.measures, self.labels.selection)),
         };
         let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(RETRY_PAUSE);
-        let answer = loop {
+        let response = loop {
             let fault = match data_client(self.connections[0].clone())
                 .commit(request.clone())
                 .await
             {
-                Ok(answer) => break answer.into_inner(),
+                Ok(response) => break response.into_inner(),
                 Err(status) => Fault::from(status),
             };
             if self.context.is_cancelled() || !backoff.retry_after(&fault).await {
                 return Err(fault.into());
             }
         };
-        if answer.snapshot.is_empty() {
-            let (ids, _) = answer.missing.as_chunks::<32>();
+        if response.snapshot.is_empty() {
+            let (ids, _) = response.missing.as_chunks::<32>();
             return Ok(Err(ids.iter().copied().map(ChunkId).collect()));
         }
         let id =
-            SnapshotId::try_from(&answer.snapshot[..]).map_err(|e| AgentError::Internal(e.to_string()))?;
+            SnapshotId::try_from(&response.snapshot[..]).map_err(|e| AgentError::Internal(e.to_string()))?;
         Ok(Ok(id))
     }
 
-    /// Tells the controllers that the run is over, so that the next need not wait for the lease.
+    /// Closes the session, so that the next backup need not wait for the lease to expire.
     async fn close(&self, reason: &str) {
         let reason = reason.chars().take(200).collect();
         let request = CloseSessionRequest {

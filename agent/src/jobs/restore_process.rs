@@ -1,4 +1,5 @@
-//! The process that restores: `holdfast-agent serve-restore`, which systemd starts with a connection as its standard input.
+//! The restore process, `holdfast-agent serve-restore`. systemd starts it with the agent's connection as standard
+//! input.
 
 use crate::{
     config::Config,
@@ -35,42 +36,45 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-/// Updates that wait for an agent which reads slowly; more progress is left out.
+/// Maximum number of updates queued for a slow agent. Further progress updates are dropped.
 const UPDATES_QUEUED: usize = 8;
 
-/// Carries out one order. Whatever goes wrong with it is told to the agent, and is no failure of this process.
+/// Serves one request. A failed job is reported to the agent and is not an error of this process.
 ///
 /// # Errors
-/// When nobody gives an order.
+/// If no request is received.
 pub async fn serve(config: &Path) -> Result<()> {
     let connection = connection()?;
     let config = Config::load(config);
     let telemetry = config.as_ref().map(|config| config.telemetry.clone());
     let guard = telemetry::init_service(&telemetry.unwrap_or_default(), "holdfast-agent")?;
     let stop = shutdown::on_signals()?;
-    // The agent reads its settings again; this process has just read them.
+    // Ignore the reload signal. It is meant for the agent; this process has only just read its settings.
     let _reload = shutdown::on_reload()?;
-    let served = answer(connection, config, stop).await;
+    let result = answer(connection, config, stop).await;
     guard.shutdown().await;
-    served
+    result
 }
 
-/// The connection at standard input.
+/// Returns the connection on standard input.
 fn connection() -> Result<UnixStream> {
-    let broken = |error: io::Error| {
+    let not_a_connection = |error: io::Error| {
         AgentError::Invalid(format!(
             "standard input is not a connection from the agent ({error}): this command is started by \
              holdfast-restore.socket; to restore, run `holdfastctl restore`"
         ))
     };
-    let handle = io::stdin().as_fd().try_clone_to_owned().map_err(broken)?;
-    // Before anything is changed about what may be a terminal.
-    rustix::net::sockopt::socket_type(&handle).map_err(|errno| broken(errno.into()))?;
+    let handle = io::stdin()
+        .as_fd()
+        .try_clone_to_owned()
+        .map_err(not_a_connection)?;
+    // Check for a socket before changing any flags, because standard input may be a terminal.
+    rustix::net::sockopt::socket_type(&handle).map_err(|errno| not_a_connection(errno.into()))?;
     let connection = StdUnixStream::from(handle);
-    connection.set_nonblocking(true).map_err(broken)?;
-    let connection = UnixStream::from_std(connection).map_err(broken)?;
-    let caller = connection.peer_cred().map_err(broken)?.uid();
-    // The socket's mode says the same. Where it was changed, this still holds.
+    connection.set_nonblocking(true).map_err(not_a_connection)?;
+    let connection = UnixStream::from_std(connection).map_err(not_a_connection)?;
+    let caller = connection.peer_cred().map_err(not_a_connection)?.uid();
+    // The socket's mode enforces the same rule. This check still holds if the mode was changed.
     if caller != rustix::process::geteuid().as_raw() {
         return Err(AgentError::NotAllowed(format!(
             "user {caller} is not permitted to use the restore service"
@@ -81,28 +85,28 @@ fn connection() -> Result<UnixStream> {
 
 async fn answer(connection: UnixStream, config: Result<Config>, stop: CancellationToken) -> Result<()> {
     let (mut input, output) = connection.into_split();
-    let order = receive::<Request>(&mut input)
+    let job_request = receive::<Request>(&mut input)
         .await?
         .and_then(|request| request.order);
-    let order = order
+    let job_request = job_request
         .ok_or_else(|| AgentError::Invalid("the agent disconnected without sending a request".into()))?;
-    let (updates, told) = mpsc::channel(UPDATES_QUEUED);
-    let told = tokio::spawn(tell(output, told));
-    let result = match carry_out(config, order, input, &updates, &stop).await {
+    let (updates, outbox) = mpsc::channel(UPDATES_QUEUED);
+    let outbox = tokio::spawn(tell(output, outbox));
+    let result = match carry_out(config, job_request, input, &updates, &stop).await {
         Ok(result) => result,
         Err(error) => {
             tracing::warn!(%error, "refused");
             job_context::failed(&error)
         }
     };
-    // An agent that is gone has nobody to tell: its job ends as interrupted.
+    // If the agent has exited, the result is discarded and the job ends as interrupted.
     let _ = updates.send(job_update::What::Result(result)).await;
     drop(updates);
-    let _ = told.await;
+    let _ = outbox.await;
     Ok(())
 }
 
-/// Sends updates one after the other, each whole.
+/// Sends the queued updates in order, without interleaving them.
 async fn tell(mut output: OwnedWriteHalf, mut updates: mpsc::Receiver<job_update::What>) {
     while let Some(what) = updates.recv().await {
         let update = JobUpdate {
@@ -117,7 +121,7 @@ async fn tell(mut output: OwnedWriteHalf, mut updates: mpsc::Receiver<job_update
 
 async fn carry_out(
     config: Result<Config>,
-    order: Order,
+    job_request: Order,
     input: OwnedReadHalf,
     updates: &mpsc::Sender<job_update::What>,
     stop: &CancellationToken,
@@ -125,15 +129,15 @@ async fn carry_out(
     let config = config?;
     let state = State::read(&config.state_dir)?;
     state.name_controllers(&config.controllers)?;
-    let own = name_of(&state.membership);
-    if order.agent != own {
+    let own_name = name_of(&state.membership);
+    if job_request.agent != own_name {
         return Err(AgentError::NotAllowed(format!(
-            "the restore service on this host belongs to agent {own}, but the request came from {}: both units \
+            "the restore service on this host belongs to agent {own_name}, but the request came from {}: both units \
              must use the same agent.toml",
-            order.agent
+            job_request.agent
         )));
     }
-    let Some(offer) = order.offer else {
+    let Some(offer) = job_request.offer else {
         return clear_scratch(&config).await;
     };
     let context = context(config, state, &offer)?;
@@ -184,14 +188,14 @@ async fn clear_scratch(config: &Config) -> Result<JobResult> {
     })
 }
 
-/// Takes new limits. Stops the restore once the agent says no more or is gone, or this process is told to end.
+/// Applies new limits. Cancels the restore when the agent closes the stream or exits, or this process is asked to stop.
 async fn heed(mut input: OwnedReadHalf, context: &JobContext, stop: &CancellationToken) -> Infallible {
     loop {
-        let said = tokio::select! {
+        let received = tokio::select! {
             () = stop.cancelled() => None,
-            said = receive::<Request>(&mut input) => said.ok().flatten(),
+            received = receive::<Request>(&mut input) => received.ok().flatten(),
         };
-        let Some(request) = said else { break };
+        let Some(request) = received else { break };
         match request.limits.map(|set| host_limits::from_wire(set.limits)) {
             Some(Ok(limits)) => context.limits.set(&limits),
             Some(Err(why)) => tracing::warn!(why, "the new limits are invalid; keeping the previous ones"),
@@ -223,11 +227,11 @@ mod tests {
         }
     }
 
-    async fn answered(config: Result<Config>, order: Order) -> JobResult {
+    async fn answered(config: Result<Config>, job_request: Order) -> JobResult {
         let (agent, service) = UnixStream::pair().unwrap();
         let (mut input, mut output) = agent.into_split();
         let serving = tokio::spawn(answer(service, config, CancellationToken::new()));
-        send(&mut output, &Request::from(order)).await.unwrap();
+        send(&mut output, &Request::from(job_request)).await.unwrap();
         let result = crate::restore::service::await_result(&mut input, |_| {})
             .await
             .unwrap();
@@ -243,7 +247,7 @@ mod tests {
             (result.state.as_str(), result.error.as_str()),
             ("failed", "agent.toml: line 3")
         );
-        // Before anything is done: no identity, no restore.
+        // Without an identity, the restore is rejected before any work is done.
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         std::fs::write(&path, format!("state_dir = '{}'", dir.path().display())).unwrap();

@@ -7,6 +7,7 @@ use holdfast_proto::v1::{
     job_offer::Work::{Backup, SourceTestRestore, TestRestore},
 };
 
+/// Whether a job uses the slots for backups and test restores.
 pub(super) fn is_background(offer: &JobOffer) -> bool {
     matches!(
         offer.work,
@@ -16,13 +17,13 @@ pub(super) fn is_background(offer: &JobOffer) -> bool {
 
 /// The position of the first waiting offer that can be accepted.
 pub(super) fn next_offer(table: &Table) -> Option<usize> {
-    let has_room = [false, true].map(|background| {
+    let has_free_slot = [false, true].map(|background| {
         let running = table.running.values().map(|running| running.is_background);
         let jobs = running.chain(table.accepted.values().map(is_background));
         !table.stopping && jobs.filter(|job| *job == background).count() < AGENT_JOBS_MAX
     });
     let mut waiting = table.waiting.iter();
     waiting.position(|(job, offer)| {
-        has_room[usize::from(is_background(offer))] && !table.running.contains_key(job)
+        has_free_slot[usize::from(is_background(offer))] && !table.running.contains_key(job)
     })
 }

@@ -1,7 +1,9 @@
-//! A stream writer's records between `append` and a stored page, and the decisions when to send and seal them. No I/O.
+//! Buffers a stream writer's records from `append` until they are stored in a page, and decides when to send and seal
+//! them. It does no I/O.
 //!
-//! Records pass through three stages: the open frame, closed frames that are not acknowledged yet, and chunks of acknowledged
-//! frames. Only chunks go into pages, so a page never contains anything that a later writer could have missed in the tail.
+//! Records pass through three stages: the open frame, closed frames that are not acknowledged yet, and chunks of
+//! acknowledged frames. Only chunks go into pages, so a page never contains anything that a later writer could have
+//! missed in the stream tail.
 
 use crate::error::{AgentError, Result};
 use holdfast_core::{
@@ -11,22 +13,23 @@ use holdfast_core::{
 use holdfast_repo::stream::Batch;
 use std::{collections::VecDeque, sync::Arc};
 
-/// Frames that are sent but not acknowledged.
+/// Maximum number of frames that are sent but not acknowledged.
 pub(super) const FRAMES_IN_FLIGHT: usize = 4;
-/// A WAL stream is sealed by size only above a segment of the default size, because the segment will cover its records.
+/// The size at which a WAL stream is sealed. It exceeds a segment of the default size, because the archived segment
+/// normally covers the records first.
 const WAL_PAGE_THRESHOLD: usize = 20 << 20;
-/// How much is accepted beyond the threshold while a page is being stored.
+/// How many bytes are accepted beyond the threshold while a page is being stored.
 const HEADROOM: usize = 4 << 20;
 /// Acknowledged frames are merged up to this size, which drops their intermediate cursors.
 const CHUNK_TARGET: usize = 512 << 10;
-/// A page is sealed when its frames occupy this much of the controllers' tail, which is half of its limit.
+/// A page is sealed when its frames occupy this much of the stream tail, which is half of the tail's limit.
 const TAIL_THRESHOLD: usize = holdfast_core::limits::STREAM_TAIL_MAX / 2;
-/// An upper bound of what the tail stores with each frame.
+/// An upper bound on the bytes that the stream tail stores in addition to each frame.
 const FRAME_OVERHEAD: usize = 128;
-/// Heartbeats and cursors alone are sealed after this many page intervals.
+/// A buffer that holds only heartbeats and cursors is sealed after this many page intervals.
 const IDLE_INTERVALS: u64 = 8;
 
-/// The order of frames and entries in a journal.
+/// The sort key of frames and entries in a journal.
 pub(super) fn order(range: &StreamRange) -> (StreamPosition, UnixMillis) {
     (range.end_position(), range.last_time)
 }
@@ -99,7 +102,7 @@ impl Buffer {
         self.keep(frame, last_page_at)
     }
 
-    /// The end of what was appended.
+    /// The end of the appended records.
     pub fn end(&self) -> Option<StreamPosition> {
         self.end
     }
@@ -245,6 +248,7 @@ impl Buffer {
         journal_end <= self.end && (journal_end >= durable || is_archived)
     }
 
+    /// Records an acknowledged frame and merges it into the chunks, unless an archived WAL segment covers it.
     fn keep(&mut self, mut frame: Batch, now: UnixMillis) -> Result<()> {
         let range = frame.range();
         match frame.cursor() {
@@ -361,7 +365,8 @@ pub(super) fn entries(page: Vec<Batch>) -> Result<Vec<Batch>> {
     Ok(entries)
 }
 
-/// A heartbeat at the end of the archived range is not covered: it shows that nothing followed.
+/// Whether the archived range contains `range`. A heartbeat at the end of the archived range is not covered, because it
+/// shows that nothing followed.
 fn is_covered(archived: Option<StreamRange>, range: &StreamRange) -> bool {
     archived.is_some_and(|archived| {
         archived.stream == range.stream

@@ -1,4 +1,5 @@
-//! Stores a stream writer's pages: range entries when they are due, and finished WAL files on request.
+//! Stores a stream writer's journal pages: range entries (contiguous runs of stream records) when they are due, and
+//! finished WAL files on request.
 
 use super::{
     buffer,
@@ -17,12 +18,13 @@ use std::{
 
 /// How often the age of the buffered records is checked.
 const AGE_CHECK: Duration = Duration::from_secs(1);
-/// How long archiving a WAL file is retried, and the longest pause. Synchronous commits may be waiting.
+/// How long archiving a WAL file is retried, and the maximum pause between attempts. Synchronous commits may be
+/// waiting.
 const WAL_RETRY: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1));
 
 /// Stores pages of range entries until one fails permanently.
 pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
-    let check = AGE_CHECK.min(page_interval());
+    let check_interval = AGE_CHECK.min(page_interval());
     let wal = shared.wal_sealing();
     let sealing = Sealing {
         level: if shared.options.is_wal {
@@ -34,7 +36,7 @@ pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
         ..wal
     };
     loop {
-        let _ = tokio::time::timeout(check, shared.wake_sealer.notified()).await;
+        let _ = tokio::time::timeout(check_interval, shared.wake_sealer.notified()).await;
         loop {
             let now = shared.now();
             let page = shared.buffer.lock().take_page(now);
@@ -53,7 +55,7 @@ pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
     }
 }
 
-/// Archives the file at `path` under that name.
+/// Archives the file at `path` as `name`.
 pub(super) async fn archive(shared: &Shared, name: WalFile, path: &Path) -> Result<()> {
     let path = path.to_owned();
     let file = blocking(move || FinishedWal::open(name, &path)).await?;
@@ -74,6 +76,7 @@ enum Content {
     Wal,
 }
 
+/// Stores `files` in one page, and retries transient failures according to `backoff`.
 async fn store<F: PageFile + Send + 'static>(
     shared: &Shared,
     sealing: &Sealing,
@@ -83,15 +86,15 @@ async fn store<F: PageFile + Send + 'static>(
 ) -> Result<()> {
     let mut is_first = true;
     loop {
-        let mut turn = shared.journal.turn.lock().await;
-        let Err(error) = store_once(shared, &mut turn, sealing, files, content).await else {
+        let mut page_session = shared.journal.turn.lock().await;
+        let Err(error) = store_once(shared, &mut page_session, sealing, files, content).await else {
             shared.sealing.succeeded();
             return Ok(());
         };
         if is_over(&error) {
-            *turn = None;
+            *page_session = None;
         }
-        drop(turn);
+        drop(page_session);
         if shared.ended.is_cancelled() {
             return Err(error);
         }
@@ -112,27 +115,28 @@ async fn store<F: PageFile + Send + 'static>(
     }
 }
 
+/// Uploads the files that the journal does not have yet, and appends a page for them.
 async fn store_once<F: PageFile + Send + 'static>(
     shared: &Shared,
-    turn: &mut Option<Opened>,
+    page_session: &mut Option<Opened>,
     sealing: &Sealing,
     files: &Arc<Vec<F>>,
     content: Content,
 ) -> Result<()> {
     let journal = &*shared.journal;
-    let open = journal.open(turn, shared.options.system_id).await?;
-    shared.check_generation(open.generation)?;
+    let session = journal.open(page_session, shared.options.system_id).await?;
+    shared.check_generation(session.generation)?;
     let names: Vec<String> = files.iter().map(PageFile::name).collect();
-    let known = journal.known(&open.connections[0], names.clone()).await?;
+    let existing = journal.known(&session.connections[0], names.clone()).await?;
     let mut new = Vec::new();
-    for (at, name) in names.iter().enumerate() {
-        match known.get(name) {
-            None => new.push(at),
-            // The name of a range entry determines its records.
+    for (index, name) in names.iter().enumerate() {
+        match existing.get(name) {
+            None => new.push(index),
+            // The name of a range entry determines its records, so there is nothing to compare.
             Some(_) if content == Content::Ranges => {}
             Some(stored) => {
                 let (sealing, files) = (sealing.clone(), Arc::clone(files));
-                let hash = blocking(move || sealing.content(&files[at])).await?;
+                let hash = blocking(move || sealing.content(&files[index])).await?;
                 if stored.content[..] != hash {
                     return Err(conflict(shared, name));
                 }
@@ -147,7 +151,7 @@ async fn store_once<F: PageFile + Send + 'static>(
         Content::Wal => None,
     };
     let mut sealed = journal
-        .upload(open, sealing, Arc::clone(files), new.clone())
+        .upload(session, sealing, Arc::clone(files), new.clone())
         .await?;
     drop(memory);
     if let (Some(kind), Some(first)) = (&shared.kind, sealed.first_mut()) {
@@ -157,11 +161,14 @@ async fn store_once<F: PageFile + Send + 'static>(
         // Another writer may have continued the segment.
         return Err(shared.failure());
     }
-    let answer = journal.append_page(open, &sealed, true).await?;
-    for (number, at) in new.iter().enumerate() {
-        let outcome = answer.outcomes.get(number).map(|outcome| outcome.state.as_str());
+    let response = journal.append_page(session, &sealed, true).await?;
+    for (number, index) in new.iter().enumerate() {
+        let outcome = response
+            .outcomes
+            .get(number)
+            .map(|outcome| outcome.state.as_str());
         if !matches!(outcome, Some("kept" | "there")) {
-            return Err(conflict(shared, &names[*at]));
+            return Err(conflict(shared, &names[*index]));
         }
     }
     Ok(())

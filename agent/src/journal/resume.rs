@@ -1,4 +1,4 @@
-//! Finds where a journal's streams end, and takes over the tail that the previous writer left.
+//! Finds where a journal's streams end, and takes over the stream tail that the previous writer left.
 
 use super::{
     buffer::order,
@@ -30,7 +30,7 @@ use tonic::Streaming;
 /// The end of a journal's newest frame or range entry. Archived WAL segments are not considered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resume {
-    /// Where the next record belongs.
+    /// The position of the next record.
     pub position: StreamPosition,
     /// The time of the last record.
     pub time: UnixMillis,
@@ -54,7 +54,7 @@ pub(super) async fn end_after(
     connection: &Connection,
     known: Option<StreamRange>,
 ) -> Result<Option<StreamRange>> {
-    // In this order, a frame that is trimmed in between is found in its entry.
+    // Read the tail first, so that a frame that is trimmed between the two calls is found in its entry.
     let frame = last_frame(journal, connection).await?;
     let entry = last_entry(journal, connection, known).await?;
     Ok(frame
@@ -182,19 +182,23 @@ async fn last_entry(
     }
 }
 
+/// Downloads a range entry and returns the cursor at its end.
 async fn read_cursor(
     journal: &Journal,
     connection: &Connection,
     range: StreamRange,
     file: &JournalFile,
 ) -> Result<Vec<u8>> {
-    let lift = |error: RestoreError| Fault::new(error.kind(), error.to_string());
+    let to_fault = |error: RestoreError| Fault::new(error.kind(), error.to_string());
     let _memory = journal.page_memory.lock().await;
     let page =
         SnapshotId::try_from(&file.page[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
-    let (root, _) = GrpcSource::root(connection.clone(), page).await.map_err(lift)?;
-    let blobs = GrpcSource::new(vec![connection.clone()], journal.state.membership.vault).map_err(lift)?;
-    let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&journal.state.keys)).map_err(lift)?;
+    let (root, _) = GrpcSource::root(connection.clone(), page)
+        .await
+        .map_err(to_fault)?;
+    let blobs =
+        GrpcSource::new(vec![connection.clone()], journal.state.membership.vault).map_err(to_fault)?;
+    let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&journal.state.keys)).map_err(to_fault)?;
     let clear = &opened.root().clear;
     if !clear.is_journal || clear.source != journal.source || clear.snapshot != page {
         let text = format!("the controllers returned the wrong page for {}", file.name);
@@ -204,7 +208,7 @@ async fn read_cursor(
     opened
         .read_file(path.as_bytes(), content.clone())
         .await
-        .map_err(lift)?;
+        .map_err(to_fault)?;
     blocking(move || {
         let entry = Batch::decode_entry(&range, &content.0.lock())?;
         Ok(entry.cursor().unwrap_or_default().to_vec())

@@ -1,4 +1,5 @@
-//! From files to sealed packs at the controllers: pieces side by side on a few threads, in bounded memory.
+//! Seals journal files into packs and uploads them to the controllers. A few threads process the pieces in parallel, in
+//! bounded memory.
 
 use crate::{
     config::Config,
@@ -27,9 +28,10 @@ use std::{
     },
 };
 
-/// Pieces into which a file is cut, so that all of them stand in its entry and one answer brings them back.
+/// The number of pieces into which a file is split, so that its entry can list them all and one response can return
+/// them all.
 const PIECES: u64 = 8;
-/// Shortest piece: below it a second thread gains nothing.
+/// Minimum size of a piece. Below it, a second thread gains nothing.
 const PIECE_MIN: u64 = 1 << 20;
 
 /// A file that can be stored in a page.
@@ -40,31 +42,32 @@ pub(crate) trait PageFile: Sync {
     fn size(&self) -> u64;
     /// Fills `out` with the bytes at `offset`.
     fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Its metadata, after it has been read. Fails if the file changed in the meantime.
+    /// Returns the file's metadata after it has been read. Fails if the file changed in the meantime.
     fn about(&self) -> Result<About>;
 }
 
-/// A file whose content is at the controllers.
+/// A file whose content has been uploaded to the controllers.
 #[derive(Debug)]
 pub(crate) struct SealedFile {
-    /// Its tree in the page's root: `/NAME`.
+    /// The file's tree in the page's root, at the path `/NAME`.
     pub tree: RootTree,
-    /// Equal for equal content, and for nothing else, as long as the vault's naming key is the same.
+    /// The content hash. It is equal exactly for equal content, as long as the vault's naming key is the same.
     pub content: [u8; 32],
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
-    /// Its pieces.
+    /// The chunk IDs of the pieces.
     pub ids: Vec<ChunkId>,
-    /// What the system said of it.
+    /// The file's metadata.
     pub about: About,
 }
 
 impl SealedFile {
-    /// The file again, from what was noted of it. Nodes are in the packs that were made of it.
+    /// Rebuilds a sealed file from its saved length, piece IDs and metadata. Its nodes are already in the packs that
+    /// were made from it.
     ///
     /// # Errors
-    /// When these are not the pieces of a file of that length.
-    pub fn again(keys: &VaultKeys, name: &str, len: u64, ids: Vec<ChunkId>, about: About) -> Result<Self> {
+    /// If the number of IDs does not match a file of that length.
+    pub fn again(keys: &VaultKeys, name: &str, len: u64, ids: Vec<ChunkId>, metadata: About) -> Result<Self> {
         let lengths: Vec<usize> = lengths_of(len).collect();
         if lengths.len() != ids.len() {
             return Err(AgentError::Invalid(format!(
@@ -79,16 +82,16 @@ impl SealedFile {
         }
         let (content, _) = builder.finish(keys)?;
         Ok(Self {
-            tree: tree(name, len, about, content),
+            tree: tree(name, len, metadata, content),
             content: journal_content(keys, len, &ids),
             len,
             ids,
-            about,
+            about: metadata,
         })
     }
 }
 
-/// What the system says of a file.
+/// The file system metadata of a journal file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct About {
     mode: u32,
@@ -100,7 +103,7 @@ pub(crate) struct About {
 }
 
 impl About {
-    /// For content that was never a file.
+    /// Returns the metadata for content that was never a file.
     pub fn written_at(time: UnixMillis) -> Self {
         Self {
             mode: 0o600,
@@ -112,34 +115,34 @@ impl About {
         }
     }
 
-    /// For an open file. `name` appears in errors.
+    /// Reads the metadata of an open file. `name` appears in errors.
     pub fn of(file: &File, name: &str) -> Result<Self> {
-        let about = file
+        let metadata = file
             .metadata()
             .map_err(AgentError::io("inspect", name.as_ref()))?;
         Ok(Self {
-            mode: about.mode() & 0o777,
-            uid: about.uid(),
-            gid: about.gid(),
-            secs: about.mtime(),
-            nanos: u32::try_from(about.mtime_nsec()).unwrap_or(0),
-            inode: about.ino(),
+            mode: metadata.mode() & 0o777,
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            secs: metadata.mtime(),
+            nanos: u32::try_from(metadata.mtime_nsec()).unwrap_or(0),
+            inode: metadata.ino(),
         })
     }
 }
 
-/// How files are sealed.
+/// The settings for sealing files.
 #[derive(Clone)]
 pub(crate) struct Sealing {
     /// The vault's keys.
     pub keys: Arc<VaultKeys>,
-    /// zstd level.
+    /// The zstd level.
     pub level: i32,
-    /// Threads.
+    /// The number of threads.
     pub workers: usize,
 }
 
-/// Where one piece is.
+/// The location of one piece: its file's index and its byte range.
 #[derive(Debug, Clone, Copy)]
 struct Piece {
     file: usize,
@@ -147,12 +150,12 @@ struct Piece {
     len: usize,
 }
 
-/// Bytes of each piece of a file, in order.
+/// Returns the length of each piece of a file, in order.
 pub(crate) fn lengths_of(len: u64) -> impl Iterator<Item = usize> {
     pieces_of(0, len).map(|piece| piece.len)
 }
 
-/// Bytes of each piece of a file but the last: it depends on the file's length alone.
+/// Returns the length of every piece except the last. It depends only on the file's length.
 fn piece_len(len: u64) -> u64 {
     len.div_ceil(PIECES).clamp(PIECE_MIN, CHUNK_MAX as u64)
 }
@@ -176,10 +179,10 @@ impl Sealing {
         }
     }
 
-    /// The hash by which the content of a file is compared.
+    /// Computes the hash by which the content of a file is compared.
     ///
     /// # Errors
-    /// When it cannot be read, or changes.
+    /// If the file cannot be read or changes.
     pub fn content(&self, file: &impl PageFile) -> Result<[u8; 32]> {
         let mut ids = Vec::new();
         let mut raw = Vec::new();
@@ -190,15 +193,15 @@ impl Sealing {
         Ok(journal_content(&self.keys, file.size(), &ids))
     }
 
-    /// Seals the files and sends them; every pack is acknowledged when it returns. Blocks.
+    /// Seals and uploads the files. Blocks until every pack is acknowledged.
     ///
     /// # Errors
-    /// When a file cannot be read or changes meanwhile, or a pack cannot be sent.
+    /// If a file cannot be read or changes during the read, or a pack cannot be uploaded.
     pub fn send<F: PageFile>(&self, files: &[&F], remote: &dyn Remote) -> Result<Vec<SealedFile>> {
         let pieces: Vec<Piece> = files
             .iter()
             .enumerate()
-            .flat_map(|(at, file)| pieces_of(at, file.size()))
+            .flat_map(|(index, file)| pieces_of(index, file.size()))
             .collect();
         let run = Run {
             sealing: self,
@@ -215,19 +218,20 @@ impl Sealing {
         let workers = self.workers.min(pieces.len()).max(1);
         std::thread::scope(|scope| {
             let run = &run;
-            // Without a queue: one pack is uploaded while the next is filled, and no third is in memory.
-            let (full, packs) = sync_channel(0);
+            // The channel has no buffer: one pack is uploaded while the next is filled, and no third is in memory.
+            let (full_packs, packs) = sync_channel(0);
             scope.spawn(move || run.note(packs.into_iter().try_for_each(|pack| run.upload(pack))));
             for _ in 1..workers {
-                let full = full.clone();
-                scope.spawn(move || run.note(run.work(&full)));
+                let full_packs = full_packs.clone();
+                scope.spawn(move || run.note(run.work(&full_packs)));
             }
-            run.note(run.work(&full));
+            run.note(run.work(&full_packs));
         });
         run.finish()
     }
 }
 
+/// The state that the threads of one `send` call share.
 struct Run<'a, F> {
     sealing: &'a Sealing,
     files: &'a [&'a F],
@@ -237,7 +241,7 @@ struct Run<'a, F> {
     stop: AtomicBool,
     ids: Mutex<Vec<ChunkId>>,
     open: Mutex<PackWriter>,
-    /// The buffer of a pack that was sent.
+    /// The buffer of an uploaded pack, for reuse.
     spare: Mutex<Vec<u8>>,
     failure: Mutex<Option<AgentError>>,
 }
@@ -252,16 +256,18 @@ impl<F: PageFile> Run<'_, F> {
     }
 
     /// Seals pieces, and passes full packs to the uploading thread, so that no worker waits for the network.
-    fn work(&self, full: &SyncSender<PackWriter>) -> Result<()> {
+    fn work(&self, full_packs: &SyncSender<PackWriter>) -> Result<()> {
         let keys = &self.sealing.keys;
         let mut sealer = Sealer::new(Arc::clone(keys), self.sealing.level)?;
         let mut raw = Vec::new();
         while !self.stop.load(Ordering::Relaxed) {
-            let at = self.next.fetch_add(1, Ordering::Relaxed);
-            let Some(piece) = self.pieces.get(at) else { break };
+            let index = self.next.fetch_add(1, Ordering::Relaxed);
+            let Some(piece) = self.pieces.get(index) else {
+                break;
+            };
             read(self.files[piece.file], *piece, &mut raw)?;
             let id = keys.data_id(&raw);
-            self.ids.lock()[at] = id;
+            self.ids.lock()[index] = id;
             let blob = sealer.seal_data(id, &raw)?;
             let mut open = self.open.lock();
             if open.is_empty() {
@@ -270,9 +276,10 @@ impl<F: PageFile> Run<'_, F> {
             }
             open.push(&blob);
             if open.is_full() {
-                // The lock is held, so that the next pack is not filled before this one has left.
+                // The lock stays held, so that the next pack is not filled before the uploading thread has taken this
+                // one.
                 let pack = std::mem::replace(&mut *open, PackWriter::new(keys.vault(), Vec::new()));
-                if full.send(pack).is_err() {
+                if full_packs.send(pack).is_err() {
                     // The uploading thread records why it has ended.
                     break;
                 }
@@ -285,7 +292,7 @@ impl<F: PageFile> Run<'_, F> {
         let (id, bytes) = pack.finish();
         let bytes = Bytes::from(bytes);
         self.remote.upload(id, bytes.clone())?;
-        // Unique once it was sent: taken over, not copied.
+        // After the upload the buffer has no other references, so it is reused without copying.
         if bytes.is_unique() {
             *self.spare.lock() = Vec::from(bytes);
         }
@@ -299,33 +306,33 @@ impl<F: PageFile> Run<'_, F> {
         let keys = &self.sealing.keys;
         let ids = self.ids.into_inner();
         let open = self.open.into_inner();
-        // Nodes go into a pack of their own, like those of backups.
+        // Nodes go into a separate pack, as they do in backups.
         let mut nodes = PackWriter::new(keys.vault(), Vec::new());
         let mut sealer = Sealer::new(Arc::clone(keys), self.sealing.level)?;
         let mut sealed = Vec::with_capacity(self.files.len());
-        let mut at = 0;
+        let mut index = 0;
         for (number, file) in self.files.iter().enumerate() {
-            let from = at;
+            let first = index;
             let mut builder = FileBuilder::default();
-            while let Some(piece) = self.pieces.get(at).filter(|piece| piece.file == number) {
+            while let Some(piece) = self.pieces.get(index).filter(|piece| piece.file == number) {
                 let chunk = ChunkRef {
-                    id: ids[at],
+                    id: ids[index],
                     len: u32::try_from(piece.len).unwrap_or(u32::MAX),
                 };
                 builder.push(keys, chunk)?;
-                at += 1;
+                index += 1;
             }
             let (content, drafts) = builder.finish(keys)?;
             for draft in drafts {
                 nodes.push(&sealer.seal_node(draft)?);
             }
-            let (ids, about) = (ids[from..at].to_vec(), file.about()?);
+            let (ids, metadata) = (ids[first..index].to_vec(), file.about()?);
             sealed.push(SealedFile {
-                tree: tree(&file.name(), file.size(), about, content),
+                tree: tree(&file.name(), file.size(), metadata, content),
                 content: journal_content(keys, file.size(), &ids),
                 len: file.size(),
                 ids,
-                about,
+                about: metadata,
             });
         }
         for pack in [open, nodes] {
@@ -338,21 +345,21 @@ impl<F: PageFile> Run<'_, F> {
     }
 }
 
-fn tree(name: &str, len: u64, about: About, content: holdfast_repo::Content) -> RootTree {
+fn tree(name: &str, len: u64, metadata: About, content: holdfast_repo::Content) -> RootTree {
     let mtime = Timestamp {
-        secs: about.secs,
-        nanos: about.nanos,
+        secs: metadata.secs,
+        nanos: metadata.nanos,
     };
     RootTree {
         path: format!("/{name}").into_bytes(),
         entry: Entry {
             name: Vec::new(),
-            mode: about.mode,
-            uid: about.uid,
-            gid: about.gid,
+            mode: metadata.mode,
+            uid: metadata.uid,
+            gid: metadata.gid,
             mtime,
             ctime: mtime,
-            inode: about.inode,
+            inode: metadata.inode,
             changed_while_read: false,
             is_sparse: false,
             kind: EntryKind::File {

@@ -1,4 +1,4 @@
-//! Sends a stream's frames to the controllers' tail, and reconnects after a change of leader or session.
+//! Sends a stream's frames to the stream tail at the controllers, and reconnects after a change of leader or session.
 
 use super::{
     buffer::FRAMES_IN_FLIGHT,
@@ -25,15 +25,15 @@ use tonic::Streaming;
 
 /// How long an asynchronous writer collects records for one frame.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest wait for a response. A controller whose tail is full waits 60 seconds before it reports that.
+/// Timeout for a response. A controller whose stream tail is full waits 60 seconds before it reports that.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Longest pause between attempts to reconnect. Synchronous commits are waiting.
+/// Maximum pause between attempts to reconnect. It is short because synchronous commits are waiting.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// An `AppendStream` call whose first response has arrived, so that the previous writer is fenced.
 pub(super) struct Call {
     pub session: Arc<Session>,
-    /// Not one of the session's connections, where frames would queue behind packs.
+    /// A dedicated connection, because frames would queue behind packs on the session's connections.
     pub connection: Connection,
     requests: mpsc::Sender<AppendStreamRequest>,
     responses: Streaming<AppendStreamResponse>,
@@ -42,7 +42,7 @@ pub(super) struct Call {
 impl Call {
     pub async fn open(journal: &Journal, options: WriterOptions) -> Result<Self> {
         match Self::open_once(journal, options).await {
-            // The shared session had ended, and has now been abandoned.
+            // The shared session had ended and is now abandoned, so the retry opens a new one.
             Err(error) if error.kind() == ErrorKind::Fenced => Self::open_once(journal, options).await,
             opened => opened,
         }
@@ -108,18 +108,18 @@ pub(super) async fn run(shared: &Shared, mut call: Call) -> Result<Infallible> {
         let Err(mut error) = send(shared, &mut call, &mut codec).await;
         drop(call);
         if error.kind() == ErrorKind::Conflict {
-            // The segment was archived by someone else. The next writer finds out whether its WAL is the same.
+            // Another writer has archived the segment. The next writer finds out whether its WAL is the same.
             return Err(Fault::new(ErrorKind::Unavailable, error.to_string()).into());
         }
-        let mut is_first =
+        let mut may_retry_immediately =
             shared.buffer.lock().acknowledged() > before || opened_at.elapsed() > RESPONSE_TIMEOUT;
-        if is_first {
+        if may_retry_immediately {
             backoff = new_backoff();
         }
         let end;
         (call, end) = loop {
             let can_retry = error.kind().is_transient() || error.kind() == ErrorKind::Fenced;
-            if !can_retry || !(std::mem::take(&mut is_first) || backoff.pause().await) {
+            if !can_retry || !(std::mem::take(&mut may_retry_immediately) || backoff.pause().await) {
                 return Err(error);
             }
             if shared

@@ -1,6 +1,7 @@
-//! Journal sessions, and appending pages in them.
+//! Opens journal sessions and appends pages in them.
 //!
-//! Opening a journal closes the agent's previous session for that source, so the WAL archive and the stream writer share one.
+//! Opening a journal closes the agent's previous session for that source, so the WAL archive and the stream writer
+//! share one.
 
 use super::sealing::{PageFile, SealedFile, Sealing};
 use crate::{
@@ -37,17 +38,19 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Connections to the controllers.
+/// The number of connections to the controllers per session.
 const CONNECTIONS: usize = 2;
-/// A session that nothing is appended to for so long is closed: nothing should wait for it, and it is quickly opened.
+/// A session is closed after this long without an append, so that it blocks nothing. Opening a new one is cheap.
 const IDLE: Duration = Duration::from_secs(30);
-/// Pauses between tries to append while the controllers are away: some seconds; the server tries again itself.
+/// The pauses between attempts to append while the controllers are unreachable. They total only a few seconds, because
+/// the PostgreSQL server retries by itself.
 const APPEND_PAUSES_MILLIS: [u64; 6] = [50, 100, 200, 500, 1000, 2000];
-/// How long an upload waits for controllers that are away: the server, or the spool's drain, tries again.
+/// How long an upload waits for unreachable controllers. After that, the PostgreSQL server or the spool's drain
+/// retries.
 const INTERRUPTION: Duration = Duration::from_secs(25);
-/// Longest pause between attempts to upload. Synchronous commits wait while a finished segment is archived.
+/// Maximum pause between attempts to upload. Synchronous commits wait while a finished segment is archived.
 const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Longest wait for a session to be opened or closed. A stream and an archive may both be waiting for it.
+/// Timeout for opening or closing a session. A stream and an archive may both be waiting for it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The journals of all sources of this agent. Cheap to clone.
@@ -69,7 +72,7 @@ impl Journals {
         }
     }
 
-    /// The journal of a source. No session is opened yet.
+    /// Returns the journal of a source, without opening a session.
     pub fn of(&self, source: &SourceRef) -> Arc<Journal> {
         let mut journals = self.journals.lock();
         let journal = journals.entry(source.clone()).or_insert_with(|| {
@@ -112,24 +115,24 @@ pub(crate) struct Journal {
     pub source: SourceRef,
     pub state: Arc<State>,
     pub tls: ClientTls,
-    /// Held while a page is uploaded and appended. Setting it to `None` abandons the session.
+    /// The session for pages, locked while a page is uploaded and appended. Setting it to `None` abandons the session.
     pub turn: AsyncMutex<Option<Opened>>,
-    /// Held only while a session is opened, so that frames never wait for a page.
+    /// The current session. It is locked only while a session is opened, so that frames never wait for a page.
     current: AsyncMutex<Option<Arc<Session>>>,
-    /// Shared by all journals, so that only one range entry at a time needs working memory.
+    /// A lock that all journals share, so that only one range entry at a time needs working memory.
     pub(super) page_memory: Arc<AsyncMutex<()>>,
     is_followed: AtomicBool,
     /// The stream writer that was opened last.
     pub(super) writer: Mutex<Option<WriterProgress>>,
 }
 
-/// What the WAL archive sees of a stream writer.
+/// The state of a stream writer that the WAL archive can observe.
 pub(super) struct WriterProgress {
     pub durable: watch::Receiver<Option<StreamPosition>>,
     pub ended: CancellationToken,
 }
 
-/// A session that is in use for pages. Dropping it ends its uploads, and the next user opens a new session.
+/// A session that is in use for pages. Dropping it stops its uploads, and the next caller opens a new session.
 pub(crate) struct Opened(Arc<Session>);
 
 impl Drop for Opened {
@@ -138,7 +141,7 @@ impl Drop for Opened {
     }
 }
 
-/// An open journal.
+/// An open journal session.
 pub(crate) struct Session {
     pub connections: Vec<Connection>,
     pub generation: u64,
@@ -151,12 +154,12 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Set when it is over; ends its uploads.
+    /// Returns the flag that is set when the session ends, which stops its uploads.
     pub fn over(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.lease.over)
     }
 
-    /// Makes the next user open a new session.
+    /// Marks the session as ended, so that the next caller opens a new one.
     pub(super) fn abandon(&self) {
         self.lease.over.store(true, Ordering::Relaxed);
     }
@@ -179,7 +182,8 @@ impl Session {
     }
 }
 
-/// Renewed until it is dropped. Uploads end with it: they would only keep others waiting.
+/// A session's lease, which is renewed until it is dropped. Dropping it also stops the session's uploads, which would
+/// only delay others.
 struct Lease {
     over: Arc<AtomicBool>,
     renewal: tokio::task::JoinHandle<()>,
@@ -192,7 +196,7 @@ impl Drop for Lease {
     }
 }
 
-/// An awaited upload. If the wait is cancelled, the session is closed and the upload stops.
+/// A guard for an upload that is being awaited. If the wait is cancelled, the session ends and the upload stops.
 struct Upload {
     over: Option<Arc<AtomicBool>>,
 }
@@ -206,8 +210,8 @@ impl Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        if let Some(over) = &self.over {
-            over.store(true, Ordering::Relaxed);
+        if let Some(ended) = &self.over {
+            ended.store(true, Ordering::Relaxed);
         }
     }
 }
@@ -230,13 +234,17 @@ impl Journal {
         open.and_then(|writer| *writer.durable.borrow())
     }
 
-    /// The session in which the holder of [`Self::turn`] appends pages.
-    pub async fn open<'a>(&self, turn: &'a mut Option<Opened>, system_id: u64) -> Result<&'a Session> {
-        let open = match turn.take().filter(|open| open.0.serves(system_id)) {
+    /// Returns the session in which the holder of [`Self::page_session`] appends pages, and opens one if needed.
+    pub async fn open<'a>(
+        &self,
+        page_session: &'a mut Option<Opened>,
+        system_id: u64,
+    ) -> Result<&'a Session> {
+        let open = match page_session.take().filter(|open| open.0.serves(system_id)) {
             Some(open) => open,
             None => Opened(self.session(system_id).await?),
         };
-        Ok(&turn.insert(open).0)
+        Ok(&page_session.insert(open).0)
     }
 
     /// The current session, or a new one.
@@ -275,13 +283,13 @@ impl Journal {
         self.state.clock.observe(now);
         self.state.journal_opened(&self.source, next_page).await;
         let reference = session.unwrap_or_default();
-        let over = Arc::new(AtomicBool::new(false));
+        let ended = Arc::new(AtomicBool::new(false));
         let renewal = lease::renew(
             Arc::clone(&self.state),
             self.tls.clone(),
             reference.clone(),
             Duration::from_millis(lease_ttl_ms),
-            Arc::clone(&over),
+            Arc::clone(&ended),
             lease::Outage::default(),
         );
         Ok(Session {
@@ -291,24 +299,26 @@ impl Journal {
             system_id,
             head: Mutex::new((next_page, previous(&last))),
             used: Mutex::new(Instant::now()),
-            lease: Lease { over, renewal },
+            lease: Lease { over: ended, renewal },
         })
     }
 
-    /// Removes the session if neither a page nor a stream has used it for that long.
+    /// Removes and returns the session if neither a page nor a stream has used it for `idle`.
     fn take_unused(&self, idle: Duration) -> Option<Arc<Session>> {
-        let (mut turn, mut current) = (self.turn.try_lock().ok()?, self.current.try_lock().ok()?);
+        let (mut page_session, mut current) = (self.turn.try_lock().ok()?, self.current.try_lock().ok()?);
         let session = current.as_ref()?;
-        let in_turn = turn.as_ref().is_some_and(|open| Arc::ptr_eq(&open.0, session));
-        let has_stream = Arc::strong_count(session) > 1 + usize::from(in_turn);
+        let is_page_session = page_session
+            .as_ref()
+            .is_some_and(|open| Arc::ptr_eq(&open.0, session));
+        let has_stream = Arc::strong_count(session) > 1 + usize::from(is_page_session);
         if has_stream || session.used.lock().elapsed() < idle {
             return None;
         }
-        *turn = None;
+        *page_session = None;
         current.take()
     }
 
-    /// What the journal holds of these names.
+    /// Looks up which of these files the journal already contains.
     pub async fn known(
         &self,
         connection: &Connection,
@@ -319,28 +329,28 @@ impl Journal {
             names,
             with_tails: false,
         };
-        let answer = data_client(connection.clone())
+        let response = data_client(connection.clone())
             .find_journal(request)
             .await
             .map_err(Fault::from)?
             .into_inner();
-        Ok(answer
+        Ok(response
             .files
             .into_iter()
             .map(|file| (file.name.clone(), file))
             .collect())
     }
 
-    /// Uploads packs in the session, from threads that may block.
-    pub fn remote(&self, open: &Session) -> GrpcRemote {
+    /// Returns a client that uploads packs in the session, for use on blocking threads.
+    pub fn remote(&self, session: &Session) -> GrpcRemote {
         GrpcRemote::new(
             tokio::runtime::Handle::current(),
-            open.connections.clone(),
-            open.reference.clone(),
+            session.connections.clone(),
+            session.reference.clone(),
             self.state.membership.vault,
             true,
             Arc::new(JobLimits::new(&HostLimits::default())),
-            open.over(),
+            session.over(),
         )
         .within(INTERRUPTION)
         .pausing_at_most(UPLOAD_PAUSE_MAX)
@@ -349,17 +359,17 @@ impl Journal {
     /// Seals and uploads the files with the `chosen` indexes.
     pub async fn upload<F: PageFile + Send + 'static>(
         &self,
-        open: &Session,
+        session: &Session,
         sealing: &Sealing,
         files: Arc<Vec<F>>,
         chosen: Vec<usize>,
     ) -> Result<Vec<SealedFile>> {
-        let (remote, sealing) = (self.remote(open), sealing.clone());
+        let (remote, sealing) = (self.remote(session), sealing.clone());
         let upload = Upload {
-            over: Some(open.over()),
+            over: Some(session.over()),
         };
         let sealed = blocking(move || {
-            let chosen: Vec<&F> = chosen.iter().map(|at| &files[*at]).collect();
+            let chosen: Vec<&F> = chosen.iter().map(|index| &files[*index]).collect();
             sealing.send(&chosen, &remote)
         })
         .await;
@@ -367,20 +377,20 @@ impl Journal {
         sealed
     }
 
-    /// Appends a page with files that the server has pushed; their packs are there.
-    pub async fn append(&self, open: &Session, sealed: &[SealedFile]) -> Result<AppendJournalResponse> {
-        self.append_page(open, sealed, false).await
+    /// Appends a page with files that the PostgreSQL server has pushed. Their packs must already be uploaded.
+    pub async fn append(&self, session: &Session, sealed: &[SealedFile]) -> Result<AppendJournalResponse> {
+        self.append_page(session, sealed, false).await
     }
 
     pub(super) async fn append_page(
         &self,
-        open: &Session,
+        session: &Session,
         sealed: &[SealedFile],
         is_from_follower: bool,
     ) -> Result<AppendJournalResponse> {
         let keys = &self.state.keys;
         let now = self.state.clock.now();
-        let (sequence, last) = *open.head.lock();
+        let (sequence, last) = *session.head.lock();
         let clear = RootClear {
             vault: keys.vault(),
             snapshot: SnapshotId::generate(),
@@ -410,19 +420,19 @@ impl Journal {
             content: Bytes::copy_from_slice(&file.content),
         });
         let request = AppendJournalRequest {
-            session: Some(open.reference.clone()),
+            session: Some(session.reference.clone()),
             root,
             files: entries.collect(),
             is_from_follower,
         };
         let mut pauses = APPEND_PAUSES_MILLIS.iter();
-        let answer = loop {
-            // The same page again, in case its answer was lost: it acts once.
-            let fault = match data_client(open.connections[0].clone())
+        let response = loop {
+            // Sending the same page again after a lost response is safe, because the append is idempotent.
+            let fault = match data_client(session.connections[0].clone())
                 .append_journal(request.clone())
                 .await
             {
-                Ok(answer) => break answer.into_inner(),
+                Ok(response) => break response.into_inner(),
                 Err(status) => Fault::from(status),
             };
             match pauses.next() {
@@ -432,24 +442,25 @@ impl Journal {
                 _ => return Err(fault.into()),
             }
         };
-        if !answer.missing.is_empty() {
+        if !response.missing.is_empty() {
             return Err(AgentError::Remote(Fault::new(
                 ErrorKind::Fenced,
                 "the controllers are missing chunks of this page; it will be sent again",
             )));
         }
-        *open.head.lock() = (answer.next_page, previous(&answer.previous));
-        *open.used.lock() = Instant::now();
-        self.state.journal_grew(&self.source, answer.next_page).await;
-        Ok(answer)
+        *session.head.lock() = (response.next_page, previous(&response.previous));
+        *session.used.lock() = Instant::now();
+        self.state.journal_grew(&self.source, response.next_page).await;
+        Ok(response)
     }
 }
 
-/// Whether another session could do what this one cannot.
+/// Whether the error means that the session has ended, so that a new session could succeed.
 pub(crate) fn is_over(error: &AgentError) -> bool {
     matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Interrupted)
 }
 
+/// Converts a source reference to its wire form.
 pub(crate) fn wire(source: &SourceRef) -> holdfast_proto::v1::SourceRef {
     holdfast_proto::v1::SourceRef {
         agent: source.agent.to_string(),
@@ -457,7 +468,7 @@ pub(crate) fn wire(source: &SourceRef) -> holdfast_proto::v1::SourceRef {
     }
 }
 
-/// Runs what may wait for a disk on a thread that may.
+/// Runs `work`, which may block on disk I/O, on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -468,15 +479,15 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 /// Limits the duration of a call to the controllers.
 pub(crate) async fn within<T>(limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
-    let answer = tokio::time::timeout(limit, call).await;
-    answer.unwrap_or_else(|_| Err(timed_out()))
+    let response = tokio::time::timeout(limit, call).await;
+    response.unwrap_or_else(|_| Err(timed_out()))
 }
 
 pub(super) fn timed_out() -> AgentError {
     Fault::new(ErrorKind::Timeout, "the controllers did not respond in time").into()
 }
 
-/// Empty stands for the first page, before which there is none.
+/// Parses the hash of the previous page. An empty hash means that there is none, and becomes all zeros.
 fn previous(hash: &[u8]) -> [u8; 32] {
     hash.try_into().unwrap_or([0; 32])
 }
@@ -487,18 +498,18 @@ mod tests {
 
     #[tokio::test]
     async fn uploads_end_with_their_session_and_with_who_waits_for_them() {
-        let over = Arc::new(AtomicBool::new(false));
+        let ended = Arc::new(AtomicBool::new(false));
         let upload = || Upload {
-            over: Some(Arc::clone(&over)),
+            over: Some(Arc::clone(&ended)),
         };
         upload().end();
-        assert!(!over.load(Ordering::Relaxed));
+        assert!(!ended.load(Ordering::Relaxed));
         drop(upload());
-        assert!(over.swap(false, Ordering::Relaxed));
+        assert!(ended.swap(false, Ordering::Relaxed));
         drop(Lease {
-            over: Arc::clone(&over),
+            over: Arc::clone(&ended),
             renewal: tokio::spawn(std::future::pending()),
         });
-        assert!(over.load(Ordering::Relaxed));
+        assert!(ended.load(Ordering::Relaxed));
     }
 }

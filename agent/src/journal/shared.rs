@@ -16,7 +16,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The longest that records stay only in the tail. It allows 720 pages a day, each with one root and one pack.
+/// Maximum time for which records stay only in the stream tail. It allows 720 pages a day, each with one root and one
+/// pack.
 const PAGE_INTERVAL: Duration = Duration::from_secs(120);
 /// Overrides [`PAGE_INTERVAL`] in tests, in milliseconds.
 const PAGE_INTERVAL_VARIABLE: &str = "HOLDFAST_TEST_PAGE_INTERVAL_MS";
@@ -44,7 +45,7 @@ pub struct WriterOptions {
     pub take_over: bool,
 }
 
-/// What a follower's report shows of its writer.
+/// The state of a writer that its follower's report shows.
 #[derive(Debug, Default)]
 pub(crate) struct WriterStatus {
     pub durable: Option<StreamRange>,
@@ -58,7 +59,7 @@ pub(crate) struct WriterStatus {
 pub(super) struct Retrying(Mutex<Option<(Instant, String)>>);
 
 impl Retrying {
-    /// Returns true for the first failure of a series.
+    /// Records a failure. Returns true for the first one of a series.
     pub fn failed(&self, text: String) -> bool {
         let mut failure = self.0.lock();
         let since = failure.take().map(|(since, _)| since);
@@ -159,7 +160,7 @@ impl Shared {
         self.ended.cancel();
     }
 
-    /// Why the writer has ended.
+    /// Returns the error with which the writer ended.
     pub fn failure(&self) -> AgentError {
         let failure = self.failure.lock().clone();
         failure.map_or_else(
@@ -168,7 +169,7 @@ impl Shared {
         )
     }
 
-    /// Calls `attempt` after each progress until it returns a result. Cancel-safe.
+    /// Calls `attempt` whenever the writer makes progress, until it returns a result. Cancel-safe.
     pub async fn when<T>(&self, mut attempt: impl FnMut(&mut Buffer) -> Option<T>) -> Result<T> {
         loop {
             let progress = self.progress.notified();

@@ -17,15 +17,15 @@ use std::{convert::Infallible, path::Path, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 
-/// The longest record, in bytes.
+/// Maximum size of a record, in bytes.
 pub const APPEND_MAX: usize = STREAM_RECORD_MAX;
 
-/// Longest time to list the journal and take over its tail.
+/// Timeout for listing the journal and taking over its stream tail.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Appends records to the streams of one source. Cheap to clone.
 ///
-/// Interruptions are bridged while records are buffered. Errors, other than those of [`Self::archive`], are final: the follower
+/// Records are buffered during an interruption. Errors, other than those of [`Self::archive`], are final: the follower
 /// must open a new writer and resume from the journal.
 #[derive(Clone)]
 pub struct StreamWriter {
@@ -131,13 +131,13 @@ impl StreamWriter {
         self.shared.now()
     }
 
-    /// The end of what was appended.
+    /// The end of the appended records.
     #[must_use]
     pub fn position(&self) -> Option<StreamPosition> {
         self.shared.buffer.lock().end()
     }
 
-    /// The end of what the controllers have acknowledged.
+    /// Subscribes to the end of the records that the controllers have acknowledged.
     #[must_use]
     pub fn durable(&self) -> watch::Receiver<Option<StreamPosition>> {
         self.shared.durable.subscribe()

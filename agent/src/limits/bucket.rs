@@ -1,31 +1,31 @@
-//! A token bucket: pure arithmetic, the time is passed in.
+//! A token bucket for rate limiting. It does only arithmetic; the caller passes in the time.
 //!
-//! Whoever wants to move bytes asks for them and gets a place in the line; the bucket says when the line has come
-//! so far. All bytes that may move by a time are thus at most the rate times that time and one burst, whatever the
-//! sizes asked for and however the rate changes meanwhile.
+//! A caller requests bytes and gets a ticket, which is its position in the queue. The bucket computes how long that
+//! ticket must wait. The bytes granted by any time are therefore at most the rate times that time plus one burst,
+//! regardless of request sizes and rate changes.
 
 use std::time::Duration;
 
-/// What an idle time may save up: as much as the rate gives in this. It makes up for the pause between two packs,
-/// in which the controller syncs the first.
+/// An idle bucket saves up at most this much time's worth of bytes. That makes up for the pause between two packs,
+/// during which the controller syncs the first.
 pub(super) const BURST: Duration = Duration::from_millis(500);
 
 const NANOS: u128 = 1_000_000_000;
 
-/// A place in the line.
+/// A position in the queue: the total bytes requested, up to and including this request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ticket(u128);
 
-/// Bytes are counted in billionths, so that no rounding adds up.
+/// The bucket's state. Bytes are counted in billionths, so that rounding errors do not accumulate.
 #[derive(Debug, Default)]
 pub(super) struct Bucket {
-    /// Bytes per second; none = no limit.
+    /// Bytes per second; `None` means unlimited.
     rate: Option<u64>,
-    /// All that was ever asked for.
+    /// The total that was ever requested.
     asked: u128,
-    /// How much of it may move; up to one burst beyond what was asked for.
+    /// The total that was granted. It exceeds `requested` by at most one burst.
     covered: u128,
-    /// When that was so.
+    /// The time at which `granted` was last updated.
     at: Duration,
 }
 
@@ -34,34 +34,36 @@ impl Bucket {
         self.rate
     }
 
-    /// Another rate from now on; those who wait are served by it. A limit begins with an empty bucket.
+    /// Changes the rate, also for tickets that are already waiting. A new limit starts with an empty bucket.
     pub(super) fn set_rate(&mut self, rate: Option<u64>, now: Duration) {
         self.refill(now);
         self.rate = rate;
         self.cap();
     }
 
-    /// The place behind all that was asked for before.
+    /// Requests bytes, and returns a ticket that is served after all earlier ones.
     pub(super) fn ask(&mut self, bytes: u64, now: Duration) -> Ticket {
         self.refill(now);
         self.asked = self.asked.saturating_add(u128::from(bytes) * NANOS);
         Ticket(self.asked)
     }
 
-    /// How long it takes until that place is served; none = it is.
-    pub(super) fn wait(&mut self, Ticket(place): Ticket, now: Duration) -> Option<Duration> {
+    /// Returns how long the ticket must still wait, or `None` if it has been served.
+    pub(super) fn wait(&mut self, Ticket(position): Ticket, now: Duration) -> Option<Duration> {
         self.refill(now);
         let rate = u128::from(self.rate?.max(1));
-        let left = place.checked_sub(self.covered).filter(|left| *left > 0)?;
+        let remaining = position
+            .checked_sub(self.covered)
+            .filter(|remaining| *remaining > 0)?;
         Some(Duration::from_nanos(
-            u64::try_from(left.div_ceil(rate)).unwrap_or(u64::MAX),
+            u64::try_from(remaining.div_ceil(rate)).unwrap_or(u64::MAX),
         ))
     }
 
     fn refill(&mut self, now: Duration) {
-        let passed = now.saturating_sub(self.at);
+        let elapsed = now.saturating_sub(self.at);
         self.at = self.at.max(now);
-        self.covered = self.covered.saturating_add(self.gives_in(passed));
+        self.covered = self.covered.saturating_add(self.gives_in(elapsed));
         self.cap();
     }
 
@@ -135,8 +137,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is asked for and however the rate changes: what moved in any window is no more than what the
-        /// rates of that window give, and a burst of the highest.
+        /// For any requests and rate changes, the bytes moved in a window are at most what the rates of that window
+        /// allow, plus one burst at the highest rate.
         #[test]
         fn no_window_holds_more_than_rate_and_burst(
             steps in proptest::collection::vec((1..2000_u64, 1..200_000_u64, 1..100_000_u64, 0..8_u8), 1..60),
@@ -144,7 +146,7 @@ mod tests {
             let (mut rate, mut now) = (1000_u64, Duration::ZERO);
             let mut bucket = limited(rate);
             let mut highest = rate;
-            // When each piece moved, how long it was, and what the rates gave until then.
+            // For each piece: the total that the rates allowed until it moved, and its length.
             let (mut moved, mut given) = (Vec::new(), 0_u128);
             for (idle_ms, bytes, new_rate, what) in steps {
                 if what == 0 {
@@ -173,7 +175,7 @@ mod tests {
             }
         }
 
-        /// Who always has something to send is held up by the limit alone: nothing of the rate is lost.
+        /// A sender that always has data is delayed only by the limit, and loses none of the rate.
         #[test]
         fn a_busy_sender_gets_the_whole_rate(
             rate in 1000..1_000_000_u64,
@@ -186,7 +188,7 @@ mod tests {
             for (bytes, late) in sizes.into_iter().zip(late_ms) {
                 let ticket = bucket.ask(bytes, now);
                 if let Some(wait) = bucket.wait(ticket, now) {
-                    // Threads wake late; what that costs is made up for.
+                    // Threads wake up late, and the bucket makes up for the lost time.
                     last_late = Duration::from_millis(late);
                     now += wait + last_late;
                 }

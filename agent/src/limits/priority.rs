@@ -1,22 +1,23 @@
-//! CPU and I/O priority of threads, set and read back.
+//! Sets the CPU and I/O priority of threads, and reads it back.
 //!
-//! For I/O this runs `ionice` of util-linux: no maintained crate offers `ioprio_set` without unsafe code, which is
-//! forbidden here. It is run when limits are applied, not while work goes on.
+//! For I/O, this runs `ionice` from util-linux, because no maintained crate offers `ioprio_set` without unsafe code,
+//! which this crate forbids. The program runs only when limits are applied, not during the work itself.
 
 use holdfast_core::IoClass;
 use rustix::{io::Errno, process, thread::Pid};
 use std::{path::Path, process::Command};
 
-/// Where distributions have it; the search path is not trusted with what a root process runs.
+/// The paths at which distributions install `ionice`. The search path is not trusted, because the agent may run as
+/// root.
 const IONICE: [&str; 2] = ["/usr/bin/ionice", "/bin/ionice"];
 
-/// A thread's nice value.
+/// Returns a thread's nice value.
 pub(super) fn nice_of(thread: Pid) -> Result<i32, String> {
     process::getpriority_process(Some(thread))
         .map_err(|errno| format!("cannot read a thread's nice value: {errno}"))
 }
 
-/// Gives a thread another nice value, and reads it back.
+/// Sets a thread's nice value, and verifies it by reading it back.
 pub(super) fn set_nice(thread: Pid, nice: i32) -> Result<(), String> {
     let before = nice_of(thread)?;
     if before == nice {
@@ -24,8 +25,8 @@ pub(super) fn set_nice(thread: Pid, nice: i32) -> Result<(), String> {
     }
     process::setpriority_process(Some(thread), nice).map_err(|errno| nice_refused(before, nice, errno))?;
     match nice_of(thread)? {
-        found if found == nice => Ok(()),
-        found => Err(format!("requested nice {nice}, but the kernel reports {found}")),
+        actual if actual == nice => Ok(()),
+        actual => Err(format!("requested nice {nice}, but the kernel reports {actual}")),
     }
 }
 
@@ -40,10 +41,10 @@ fn nice_refused(from: i32, to: i32, errno: Errno) -> String {
     }
 }
 
-/// I/O classes of threads, in their order.
+/// Returns the I/O class of each thread, in order.
 pub(super) fn io_of(threads: &[Pid]) -> Result<Vec<IoClass>, String> {
-    let said = ionice(&[], threads)?;
-    let classes: Vec<IoClass> = said.lines().map(class_of).collect();
+    let output = ionice(&[], threads)?;
+    let classes: Vec<IoClass> = output.lines().map(class_of).collect();
     if classes.len() == threads.len() {
         Ok(classes)
     } else {
@@ -55,7 +56,7 @@ pub(super) fn io_of(threads: &[Pid]) -> Result<Vec<IoClass>, String> {
     }
 }
 
-/// Gives threads another I/O class, and reads it back; returns what they have then.
+/// Sets the I/O class of the threads, and verifies it. Returns the classes that were read back.
 pub(super) fn set_io(threads: &[Pid], class: IoClass) -> Result<Vec<IoClass>, String> {
     let priority = class.priority().unwrap_or(0).to_string();
     let arguments: &[&str] = match class {
@@ -64,9 +65,9 @@ pub(super) fn set_io(threads: &[Pid], class: IoClass) -> Result<Vec<IoClass>, St
         IoClass::Idle => &["-c", "3"],
     };
     ionice(arguments, threads)?;
-    let found = io_of(threads)?;
-    match found.iter().find(|found| !is_met_by(class, **found)) {
-        None => Ok(found),
+    let actual = io_of(threads)?;
+    match actual.iter().find(|actual| !is_met_by(class, **actual)) {
+        None => Ok(actual),
         Some(other) => Err(format!(
             "requested I/O class {}, but the kernel reports {}",
             shown(class),
@@ -75,10 +76,10 @@ pub(super) fn set_io(threads: &[Pid], class: IoClass) -> Result<Vec<IoClass>, St
     }
 }
 
-/// Whether a thread that was asked to be of a class is. Kernels before 5.18 show a thread without one as the middle
-/// of best-effort.
-fn is_met_by(asked: IoClass, found: IoClass) -> bool {
-    found == asked || (asked == IoClass::None && found == IoClass::BestEffort(4))
+/// Whether the `actual` class satisfies the `requested` one. Kernels before 5.18 report a thread without a class as
+/// best-effort with the middle priority.
+fn is_met_by(requested: IoClass, actual: IoClass) -> bool {
+    actual == requested || (requested == IoClass::None && actual == IoClass::BestEffort(4))
 }
 
 fn shown(class: IoClass) -> String {
@@ -88,12 +89,12 @@ fn shown(class: IoClass) -> String {
     }
 }
 
-/// One line of ionice, such as `best-effort: prio 6`.
+/// Parses one line of `ionice` output, such as `best-effort: prio 6`.
 fn class_of(line: &str) -> IoClass {
     match line.split_once(": prio ") {
         Some(("best-effort", priority)) => IoClass::BestEffort(priority.trim().parse().unwrap_or(4)),
         _ if line.trim() == "idle" => IoClass::Idle,
-        // We never ask for the real-time class, and an agent that was started in it keeps it.
+        // The agent never requests the real-time class, and keeps it if it was started in it.
         _ => IoClass::None,
     }
 }
@@ -111,8 +112,8 @@ fn ionice(arguments: &[&str], threads: &[Pid]) -> Result<String, String> {
     if output.status.success() {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
-        let said = String::from_utf8_lossy(&output.stderr);
-        Err(format!("the I/O class was refused: {}", said.trim()))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        Err(format!("the I/O class was refused: {}", stderr.trim()))
     }
 }
 
@@ -123,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_thread_gets_what_is_asked_and_says_so() {
-        // In a thread of its own: without privileges there is no way back.
+        // Use a separate thread, because an unprivileged process cannot raise the priority again.
         let worker = std::thread::spawn(|| {
             let me = gettid();
             assert_eq!(set_nice(me, 10), Ok(()));
@@ -145,8 +146,8 @@ mod tests {
             "{text}"
         );
         assert!(nice_refused(0, 5, Errno::INVAL).contains("nice 5"));
-        let nobody = Pid::from_raw(i32::MAX).unwrap();
-        assert!(set_nice(nobody, 5).is_err());
-        assert!(set_io(&[nobody], IoClass::Idle).is_err());
+        let missing_thread = Pid::from_raw(i32::MAX).unwrap();
+        assert!(set_nice(missing_thread, 5).is_err());
+        assert!(set_io(&[missing_thread], IoClass::Idle).is_err());
     }
 }

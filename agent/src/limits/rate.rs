@@ -1,4 +1,4 @@
-//! A rate that threads and tasks keep to: the waiting around a [`Bucket`].
+//! A rate limiter for threads and async tasks. It adds waiting to a [`Bucket`].
 
 use super::bucket::Bucket;
 use parking_lot::{Condvar, Mutex};
@@ -8,17 +8,18 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// How long a thread that waits goes without a look at whether it should stop.
+/// How often a waiting thread checks whether it was cancelled.
 const CANCEL_LOOK: Duration = Duration::from_millis(100);
-/// Pieces per second that a limited stream moves in, roughly: even enough for whoever shares the line or the disk.
+/// The approximate number of pieces per second in which a limited stream moves. It keeps the load smooth for other
+/// users of the link or disk.
 const PIECES_PER_SECOND: u64 = 20;
-/// Smaller pieces cost more than they smooth.
+/// Minimum size of a piece. Smaller pieces add more overhead than smoothness.
 const PIECE_MIN: u64 = 4 * 1024;
 
-/// Bytes per second; no limit to begin with. Without one it costs a look at an atomic number.
+/// A limit in bytes per second, initially unlimited. Without a limit, a call costs one atomic load.
 #[derive(Debug)]
 pub struct Rate {
-    /// The bucket's rate, 0 for none.
+    /// A copy of the bucket's rate; 0 means unlimited.
     rate: AtomicU64,
     bucket: Mutex<Bucket>,
     changed: Condvar,
@@ -39,7 +40,7 @@ impl Default for Rate {
 }
 
 impl Rate {
-    /// Another rate from now on, for those too who wait already.
+    /// Changes the rate, also for callers that are already waiting.
     pub(super) fn set(&self, rate: Option<u64>) {
         let mut bucket = self.bucket.lock();
         if bucket.rate() == rate {
@@ -52,24 +53,24 @@ impl Rate {
         self.changed_async.notify_waiters();
     }
 
-    /// The rate that holds now.
+    /// Returns the current rate.
     pub(super) fn in_force(&self) -> Option<u64> {
         self.bucket.lock().rate()
     }
 
-    /// How much to move at once, at most `most`: all of it when nothing is limited.
+    /// Returns how many bytes to transfer at once, up to `max`. Without a limit, that is `max`.
     #[must_use]
-    pub fn piece(&self, most: usize) -> usize {
+    pub fn piece(&self, max: usize) -> usize {
         match self.rate.load(Relaxed) {
-            0 => most,
+            0 => max,
             rate => {
                 let piece = (rate / PIECES_PER_SECOND).max(PIECE_MIN);
-                usize::try_from(piece).map_or(most, |piece| piece.min(most))
+                usize::try_from(piece).map_or(max, |piece| piece.min(max))
             }
         }
     }
 
-    /// Waits until so many bytes may have moved, or `cancel` is set.
+    /// Accounts for `bytes`, and blocks until the rate allows them or `cancel` is set.
     pub fn pay(&self, bytes: usize, cancel: &AtomicBool) {
         if self.rate.load(Relaxed) == 0 {
             return;
@@ -84,7 +85,8 @@ impl Rate {
         }
     }
 
-    /// Waits until so many bytes may move. Dropping it gives up, and the bytes count as moved.
+    /// Waits asynchronously until the rate allows `bytes`. If the future is dropped, the bytes still count as
+    /// transferred.
     pub async fn paid(&self, bytes: usize) {
         if self.rate.load(Relaxed) == 0 {
             return;
@@ -93,7 +95,7 @@ impl Rate {
         loop {
             let changed = self.changed_async.notified();
             tokio::pin!(changed);
-            // Before the look, so that no change falls between the two.
+            // Register before checking the bucket, so that no rate change is missed in between.
             changed.as_mut().enable();
             let wait = self.bucket.lock().wait(ticket, self.began.elapsed());
             let Some(wait) = wait else { return };
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
     use std::sync::Arc;
 
-    /// So slow that only a change ends the wait.
+    /// A rate so slow that only a change or a cancellation ends the wait.
     const HARDLY: Option<u64> = Some(1);
 
     #[test]
@@ -119,12 +121,12 @@ mod tests {
         let cancel = Arc::new(AtomicBool::new(false));
         rate.pay(usize::MAX, &cancel);
         rate.set(HARDLY);
-        for lift in [true, false] {
+        for removes_limit in [true, false] {
             let waiting = {
                 let (rate, cancel) = (Arc::clone(&rate), Arc::clone(&cancel));
                 std::thread::spawn(move || rate.pay(1 << 30, &cancel))
             };
-            if lift {
+            if removes_limit {
                 rate.set(None);
             } else {
                 cancel.store(true, Relaxed);

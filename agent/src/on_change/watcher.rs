@@ -24,9 +24,9 @@ use std::{
     sync::Arc,
 };
 
-/// The most directories of one source. Each takes about 1 KiB of kernel memory.
+/// Maximum number of watched directories per source. Each takes about 1 KiB of kernel memory.
 const DIRECTORIES_MAX: usize = 20_000;
-/// The most events per call of [`Watcher::has_changed`]; the default length of the kernel's queue.
+/// Maximum number of events per call of [`Watcher::has_changed`]. It is the default length of the kernel's queue.
 const EVENTS_MAX: usize = 16_384;
 const EVENTS: WatchFlags = WatchFlags::MODIFY
     .union(WatchFlags::ATTRIB)
@@ -40,7 +40,7 @@ const EVENTS: WatchFlags = WatchFlags::MODIFY
 enum Scope {
     /// Only this root, in its parent directory.
     Root(OsString),
-    /// All that are not excluded. The path is the directory's, relative to its root.
+    /// All entries that are not excluded. The path is the directory's, relative to its root.
     Tree(PathBuf, Arc<ExcludeRules>),
 }
 
@@ -55,7 +55,7 @@ impl Scope {
 
 pub(super) struct Watcher {
     inotify: OwnedFd,
-    /// By watch descriptor.
+    /// The scopes of each watched directory, by watch descriptor.
     scopes: HashMap<i32, Vec<Scope>>,
 }
 
@@ -64,7 +64,11 @@ pub(super) struct Watcher {
 /// They change without an event if a directory or link above a root is replaced, or a file system is mounted.
 pub(super) fn identities(roots: &[String]) -> Vec<Option<(u64, u64)>> {
     let paths = roots.iter().flat_map(|root| Path::new(root).ancestors().take(2));
-    let identity = |path: &Path| path.metadata().ok().map(|about| (about.dev(), about.ino()));
+    let identity = |path: &Path| {
+        path.metadata()
+            .ok()
+            .map(|metadata| (metadata.dev(), metadata.ino()))
+    };
     paths.map(identity).collect()
 }
 
@@ -117,7 +121,7 @@ impl Watcher {
                 scopes.iter().any(|scope| scope.contains(name, is_dir))
             });
         }
-        // Events that were buffered but not examined are lost.
+        // Events that were buffered but not examined are lost, so assume a change.
         true
     }
 
@@ -130,19 +134,20 @@ impl Watcher {
         }
     }
 
-    /// `paths` are the root's path as written and without symbolic links.
+    /// Watches a root and its subdirectories. `paths` holds the root's path as written and with symbolic links
+    /// resolved.
     fn add_tree(&mut self, paths: [&Path; 2], spec: &FilesSpec, state_dir: &Path) -> Result<()> {
         let root = paths[1];
-        let has = |name: &Path| root.join(name).symlink_metadata().is_ok();
+        let root_has_entry = |name: &Path| root.join(name).symlink_metadata().is_ok();
         let lines = spec
             .exclude
             .iter()
-            .map(|pattern| ExcludeRules::line(pattern, paths, has));
+            .map(|pattern| ExcludeRules::line(pattern, paths, root_has_entry));
         let lines: Vec<String> = lines.collect();
         let rules = ExcludeRules::new(lines.iter().map(String::as_str));
         let rules = Arc::new(rules.map_err(AgentError::Invalid)?);
         let device = root.metadata().map_err(AgentError::io("inspect", root))?.dev();
-        let (mut pending, mut found) = (vec![PathBuf::new()], self.scopes.len());
+        let (mut pending, mut dir_count) = (vec![PathBuf::new()], self.scopes.len());
         while let Some(relative) = pending.pop() {
             let dir = root.join(&relative);
             // The watch precedes the listing, so that no new subdirectory is missed.
@@ -156,8 +161,8 @@ impl Watcher {
                 if !is_watched {
                     continue;
                 }
-                found += 1;
-                if found > DIRECTORIES_MAX {
+                dir_count += 1;
+                if dir_count > DIRECTORIES_MAX {
                     return Err(AgentError::Invalid(format!(
                         "the source has more than {DIRECTORIES_MAX} directories; exclude some, or use only a schedule"
                     )));

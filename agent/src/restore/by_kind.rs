@@ -24,7 +24,7 @@ pub(crate) async fn run(
     execute(context, source, spec).await
 }
 
-/// [`run`] as a part of any job. The check of a plan calls it with `dry_run`.
+/// Like [`run`], but usable within any job. The check of a recovery plan calls it with `dry_run`.
 pub(crate) async fn execute(
     context: &JobContext,
     source: &SourceRef,

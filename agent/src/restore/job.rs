@@ -1,4 +1,5 @@
-//! A restore onto this host, into a directory that `agent.toml` names as a target.
+//! The restore job, which restores files into a directory that `agent.toml` allows, and helpers shared by all restore
+//! jobs.
 
 pub(crate) mod cluster;
 pub(crate) mod journal;
@@ -28,25 +29,25 @@ use std::{
 
 /// The label of the finding about paths that the target has and the snapshot lacks.
 pub(crate) const EXTRA_PATHS: &str = "extra";
-/// Entries that are named of those that came back without what gives rights.
+/// Maximum number of entries listed in the finding about privileges that were not restored.
 const PRIVILEGES_NAMED: usize = 10;
-/// Paths of each kind that the plan names where they need a look: controllers see them.
+/// Maximum number of paths listed in each section of the restore plan. The controllers can see these paths.
 const PLAN_NAMED: usize = 5;
-/// How often the job's counters follow the restore's.
+/// How often the restore's progress is copied to the job's counters.
 const PROGRESS_EVERY: Duration = Duration::from_millis(250);
-/// How long a wait for the limit goes on before it is seen that the job was cancelled.
+/// How often a throttled fetch checks for cancellation.
 const CANCEL_LOOK: Duration = Duration::from_millis(100);
 
-/// Carries a restore out.
+/// Runs a restore job.
 ///
 /// # Errors
-/// `NotAllowed` outside the allowed targets; otherwise what the restore said.
+/// `NotAllowed` if the target is outside the allowed directories; otherwise the restore's error.
 pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
     execute(context, source, spec).await
 }
 
-/// [`run`] as a part of any job. The check of a plan calls it with `dry_run`.
+/// Like [`run`], but usable within any job. The check of a recovery plan calls it with `dry_run`.
 pub(crate) async fn execute(
     context: &JobContext,
     source: &SourceRef,
@@ -58,9 +59,9 @@ pub(crate) async fn execute(
         paths,
         in_place,
         numeric_owner,
-        options: asked,
+        options: requested,
     } = spec;
-    let asked = asked.clone().unwrap_or_default();
+    let requested = requested.clone().unwrap_or_default();
     let (target, allowed) = (Path::new(target), allowed(context));
     check_target(target, &allowed)?;
     let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
@@ -81,15 +82,15 @@ pub(crate) async fn execute(
         },
         allowed: Some(allowed),
         unprivileged: !(is_own(context, &opened) || context.config.restore_foreign_privileges),
-        if_exists: IfExists::of(asked.keep_newer, asked.only_missing),
-        overwrite: asked.overwrite,
-        no_space_check: asked.no_space_check,
-        layout: if asked.strip_prefix.is_empty() {
+        if_exists: IfExists::of(requested.keep_newer, requested.only_missing),
+        overwrite: requested.overwrite,
+        no_space_check: requested.no_space_check,
+        layout: if requested.strip_prefix.is_empty() {
             Layout::Paths
         } else {
-            Layout::Below(asked.strip_prefix.into_bytes())
+            Layout::Below(requested.strip_prefix.into_bytes())
         },
-        ..options(context, &progress, asked.dry_run)
+        ..options(context, &progress, requested.dry_run)
     };
     let extra = describe_extra_paths(&opened, target, &options).await;
     let report = tokio::select! {
@@ -131,8 +132,8 @@ async fn describe_extra_paths(
             } else {
                 ""
             };
-            let (count, named) = (count_of(extra.count, "path"), extra.listed.join(", "));
-            format!("the target keeps {count} not in the snapshot: {named}{more}")
+            let (count, listed) = (count_of(extra.count, "path"), extra.listed.join(", "));
+            format!("the target keeps {count} not in the snapshot: {listed}{more}")
         }
         Err(error) => {
             format!("the target could not be searched for paths that are not in the snapshot: {error}")
@@ -145,8 +146,10 @@ async fn describe_extra_paths(
     })
 }
 
-/// Whether this host made a snapshot: what gave rights there gave them here. Controllers take a source's snapshots from its agent alone,
-/// which has another key each time that it joins; but those of a PostgreSQL cluster from members too.
+/// Whether this host created the snapshot, in which case restoring its privileges grants nothing new.
+///
+/// The controllers accept a source's snapshots only from its agent, whose key changes each time it joins. A PostgreSQL
+/// source also accepts snapshots from its members, so there the signer must match too.
 pub(crate) fn is_own(context: &JobContext, snapshot: &Snapshot) -> bool {
     let (clear, state) = (&snapshot.root().clear, &context.state);
     let mut clusters = context.config.postgres.iter();
@@ -158,22 +161,22 @@ pub(crate) fn is_own(context: &JobContext, snapshot: &Snapshot) -> bool {
         && (clear.signer == state.signing.public() || !may_have_members)
 }
 
-/// What gives rights and was left out, by name as far as there is room.
+/// The finding that lists the entries whose privileges were not restored, up to a limit.
 pub(crate) fn privileges_left(report: &RestoreReport) -> Option<CheckFinding> {
-    let left = &report.privileges_left;
-    let named = left.listed.iter().take(PRIVILEGES_NAMED);
-    let mut named: Vec<String> = named
+    let skipped = &report.privileges_left;
+    let listed = skipped.listed.iter().take(PRIVILEGES_NAMED);
+    let mut listed: Vec<String> = listed
         .map(|entry| format!("{} ({})", shown(&entry.path), entry.reason))
         .collect();
-    let more = left.count.saturating_sub(named.len() as u64);
+    let more = skipped.count.saturating_sub(listed.len() as u64);
     if more > 0 {
-        named.push(format!("and {more} more"));
+        listed.push(format!("and {more} more"));
     }
-    (left.count > 0).then(|| CheckFinding {
+    (skipped.count > 0).then(|| CheckFinding {
         what: "privileges".into(),
         why: format!(
             "privileges are not restored from another host's snapshot; affected: {}",
-            named.join(", ")
+            listed.join(", ")
         ),
         fix:
             "to restore them, set restore_foreign_privileges = true in agent.toml on that host, and restore \
@@ -182,7 +185,7 @@ pub(crate) fn privileges_left(report: &RestoreReport) -> Option<CheckFinding> {
     })
 }
 
-/// The plan, a finding for each kind of thing that happens, and what the target refused.
+/// One finding for each section of the restore plan, and one for modes and times that the target refused to set.
 fn planned(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
     let lines = report.plan.iter().flat_map(|plan| plan.sections(PLAN_NAMED, 0));
     let lines = lines.map(|(head, paths)| {
@@ -205,7 +208,7 @@ fn planned(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
     })
 }
 
-/// An owner whom this host does not know as the snapshot does.
+/// The finding for an owner whose account on this host differs from the one in the snapshot.
 fn in_doubt(owner: &OwnerInDoubt) -> CheckFinding {
     CheckFinding {
         what: "owner".into(),
@@ -214,7 +217,7 @@ fn in_doubt(owner: &OwnerInDoubt) -> CheckFinding {
     }
 }
 
-/// The result of a restore that came to its end, with what is missing of it.
+/// The result of a restore that ran to the end. It is partial if `missing` describes data that was not restored.
 fn ended(missing: Option<String>) -> JobResult {
     match missing {
         None => JobResult {
@@ -230,7 +233,7 @@ fn ended(missing: Option<String>) -> JobResult {
     }
 }
 
-/// What could not be restored, in words.
+/// Describes the paths that could not be restored.
 pub(crate) fn gaps(report: &RestoreReport) -> String {
     let first = report
         .problems
@@ -253,7 +256,7 @@ pub(crate) fn gaps(report: &RestoreReport) -> String {
     )
 }
 
-/// Counts of what was.
+/// Converts the report's counters to job statistics.
 pub(crate) fn counts(report: &RestoreReport) -> RunStats {
     RunStats {
         files: report.files,
@@ -280,7 +283,7 @@ pub(crate) struct OneStore {
     pub(crate) before: u64,
 }
 
-/// Opens a snapshot for a job: read as fast as the job's limits say, until it is cancelled.
+/// Opens a snapshot for a job. Reads obey the job's bandwidth limit and stop when the job is cancelled.
 pub(crate) async fn open(context: &JobContext, id: SnapshotId) -> Result<Opened> {
     open_from(context, id, None).await
 }
@@ -315,10 +318,10 @@ pub(crate) async fn open_from(
     })
 }
 
-/// What restores of jobs have in common.
+/// The options common to all restore jobs.
 pub(crate) fn options(context: &JobContext, progress: &Arc<Progress>, dry_run: bool) -> RestoreOptions {
     RestoreOptions {
-        // Nothing of a cluster has any.
+        // A PostgreSQL cluster has no privileged files.
         unprivileged: true,
         dry_run,
         progress: Arc::clone(progress),
@@ -327,8 +330,8 @@ pub(crate) fn options(context: &JobContext, progress: &Arc<Progress>, dry_run: b
     }
 }
 
-/// Blobs as fast as the limit says, until the job is cancelled. They are paid for when they have come: what is under
-/// way is bounded anyway.
+/// A blob source that obeys the job's bandwidth limit and cancellation. Blobs are charged to the limit after they
+/// arrive, since the amount in flight is bounded anyway.
 struct Paced {
     source: GrpcSource,
     limits: Arc<JobLimits>,
@@ -352,7 +355,7 @@ impl Paced {
         };
         tokio::select! {
             biased;
-            done = work => done,
+            result = work => result,
             () = cancelled => Err(RestoreError::Interrupted),
         }
     }
@@ -407,16 +410,16 @@ pub(crate) async fn follow(context: &JobContext, progress: &Progress) -> std::co
     }
 }
 
-/// Where restores may write to on this host.
+/// The directories on this host that restores may write to.
 pub(crate) fn allowed(context: &JobContext) -> AllowedTargets {
     AllowedTargets::new(&context.config.restore_targets)
 }
 
-/// Refuses a target that lies in none of the allowed directories once all links on the way to it are followed, before anything is
-/// asked of controllers. When it is opened it is asked again where it is.
+/// Rejects a target that is outside the allowed directories once all symlinks in its path are resolved. This runs
+/// before any request to the controllers. The location is checked again when the target is opened.
 pub(crate) fn check_target(target: &Path, allowed: &AllowedTargets) -> Result<()> {
-    let plain = target.is_absolute() && !target.components().any(|part| part == Component::ParentDir);
-    if !plain {
+    let is_normalized = target.is_absolute() && !target.components().any(|part| part == Component::ParentDir);
+    if !is_normalized {
         return Err(AgentError::Invalid(format!(
             "target {}: use an absolute path without '..'",
             target.display()

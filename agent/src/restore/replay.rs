@@ -44,7 +44,7 @@ pub(crate) async fn replaying_restorer(
     Ok(Some(Box::new(restorer)))
 }
 
-/// The finding from which a recovery plan learns how far a restore has replayed a stream.
+/// The finding that tells a recovery plan how far a restore has replayed a stream.
 pub(crate) fn recovery_point(report: &Report) -> Option<CheckFinding> {
     let time = report.counts.get(holdfast_restore::redis::RECOVERED_UNTIL)?;
     findings(

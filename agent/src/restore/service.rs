@@ -1,8 +1,8 @@
-//! Restores in a process of their own, so that the agent's own needs no right to write.
+//! Runs restores in a separate process, so that the agent's own process needs no write access.
 //!
-//! The agent connects to a socket, for each connection systemd starts a process (holdfast-restore@.service), and the agent hands
-//! it one job. That process reads agent.toml, identity and keys itself: what the agent says is an order, not a permission. The
-//! connection stands for the agent: once it is closed, or only the agent's half of it, the restore stops.
+//! The agent connects to a socket, systemd starts one process for each connection (holdfast-restore@.service), and the
+//! agent sends it one job. That process reads agent.toml, the identity and the keys itself, so a request grants no
+//! permissions. The restore stops when the agent closes the connection or its sending half.
 
 pub(crate) mod protocol;
 
@@ -29,26 +29,27 @@ use tokio::net::{
     unix::{OwnedReadHalf, OwnedWriteHalf},
 };
 
-/// How often it is looked whether a job's limits were set anew.
+/// How often the job's limits are checked for changes.
 const LIMITS_LOOK: Duration = Duration::from_millis(500);
 
-/// Where restores are handed over.
+/// The client of the restore service.
 #[derive(Debug, Clone)]
 pub struct RestoreService {
     socket: PathBuf,
 }
 
 impl RestoreService {
-    /// The one that listens at a socket.
+    /// Creates a client for the service that listens on `socket`.
     #[must_use]
     pub fn new(socket: PathBuf) -> Self {
         Self { socket }
     }
 
-    /// Has a restore done there. None for other jobs, and where nobody listens although this process may write itself.
+    /// Runs a restore in the service. Returns `None` if the job is not a restore, or if no service is listening and
+    /// this process can write to the target itself.
     pub async fn carry_out(&self, context: &JobContext, offer: &JobOffer) -> Option<JobResult> {
         let target = target_of(context, offer)?;
-        // Test restores one at a time, whichever process does them.
+        // Test restores run one at a time, regardless of which process runs them.
         let _turn = match offer.work {
             Some(job_offer::Work::TestRestore(_) | job_offer::Work::SourceTestRestore(_)) => tokio::select! {
                 turn = context.scratch_turn.lock() => Some(turn),
@@ -58,32 +59,32 @@ impl RestoreService {
             },
             _ => None,
         };
-        let done = match self.connect(&target).await {
+        let result = match self.connect(&target).await {
             Ok(Some(connection)) => hand_over(connection, context, offer).await,
             Ok(None) => return None,
             Err(error) => Err(error),
         };
-        Some(done.unwrap_or_else(|error| {
+        Some(result.unwrap_or_else(|error| {
             tracing::warn!(%error, "the restore service failed");
             failed(&error)
         }))
     }
 
-    /// Has it removed what earlier test restores left below `scratch`. Says whether that is done with: not where nobody listens
-    /// although this process may write itself.
+    /// Asks the service to remove the leftovers of earlier test restores from `scratch`. Returns `false` if no service
+    /// is listening and this process can write there itself.
     ///
     /// # Errors
-    /// When it could not be removed, or nobody can be asked.
+    /// If the removal fails, or the service is needed but unreachable.
     pub async fn clear_scratch(&self, agent: &Membership, scratch: &Path) -> Result<bool> {
         let Some(connection) = self.connect(scratch).await? else {
             return Ok(false);
         };
         let (mut input, mut output) = connection.into_split();
-        let order = Order {
+        let job_request = Order {
             agent: name_of(agent),
             offer: None,
         };
-        send(&mut output, &Request::from(order)).await?;
+        send(&mut output, &Request::from(job_request)).await?;
         let result = await_result(&mut input, |_| {}).await?;
         match ErrorKind::from_wire(&result.error_kind) {
             _ if result.state == "succeeded" => Ok(true),
@@ -119,7 +120,7 @@ impl RestoreService {
     }
 }
 
-/// Where a restore writes; none for other jobs, and for those that are refused anyway.
+/// The path to which a restore writes. Returns `None` for other jobs, and for restores that will be rejected anyway.
 pub(crate) fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBuf> {
     match offer.work.as_ref()? {
         job_offer::Work::Restore(spec) | job_offer::Work::RestoreWithOptions(spec) => {
@@ -140,13 +141,13 @@ pub(crate) fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBu
     }
 }
 
-/// Whether this process sees the file system of a path, as far as that exists, as read-only.
+/// Whether the file system of `path`, or of its nearest existing ancestor, is read-only for this process.
 fn is_read_only(path: &Path) -> bool {
     let found = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
-    found.is_some_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY))
+    found.is_some_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
-/// An agent as orders name it.
+/// The name that identifies an agent in a request to the service.
 pub(crate) fn name_of(agent: &Membership) -> String {
     format!("{}/{}", agent.cluster, agent.name)
 }
@@ -154,7 +155,7 @@ pub(crate) fn name_of(agent: &Membership) -> String {
 async fn hand_over(connection: UnixStream, context: &JobContext, offer: &JobOffer) -> Result<JobResult> {
     let (mut input, mut output) = connection.into_split();
     let limits = context.limits.in_force().asked;
-    let order = Order {
+    let job_request = Order {
         agent: name_of(&context.state.membership),
         offer: Some(JobOffer {
             trace_parent: trace::current_traceparent(),
@@ -162,7 +163,7 @@ async fn hand_over(connection: UnixStream, context: &JobContext, offer: &JobOffe
             ..offer.clone()
         }),
     };
-    send(&mut output, &Request::from(order)).await?;
+    send(&mut output, &Request::from(job_request)).await?;
     tracing::info!("passed the job to the restore service");
     let result = tokio::select! {
         result = await_result(&mut input, |progress| context.show(progress)) => result?,
@@ -176,15 +177,19 @@ async fn hand_over(connection: UnixStream, context: &JobContext, offer: &JobOffe
     Ok(result)
 }
 
-/// Passes on new limits, and that the job was cancelled.
-async fn steer(mut output: OwnedWriteHalf, context: &JobContext, mut told: Option<Limits>) -> Infallible {
+/// Forwards changed limits and the job's cancellation to the service.
+async fn steer(
+    mut output: OwnedWriteHalf,
+    context: &JobContext,
+    mut last_sent: Option<Limits>,
+) -> Infallible {
     loop {
         tokio::select! {
             () = context.cancelled() => break,
             () = tokio::time::sleep(LIMITS_LOOK) => {}
         }
         let limits = context.limits.in_force().asked;
-        if limits != told {
+        if limits != last_sent {
             let request = Request {
                 order: None,
                 limits: Some(SetLimits {
@@ -192,21 +197,24 @@ async fn steer(mut output: OwnedWriteHalf, context: &JobContext, mut told: Optio
                     limits: limits.clone(),
                 }),
             };
-            // Whoever does not listen any more says so by ending.
+            // Ignore a failure: if the service has exited, the reading half detects it.
             let _ = send(&mut output, &request).await;
-            told = limits;
+            last_sent = limits;
         }
     }
-    // This half is closed; what became of the restore is still heard.
+    // Closing the sending half cancels the restore. Its result can still be received.
     drop(output);
     std::future::pending().await
 }
 
-/// Listens to the end. A process that ends without a result has not finished.
-pub(crate) async fn await_result(input: &mut OwnedReadHalf, show: impl Fn(JobProgress)) -> Result<JobResult> {
+/// Reads updates until the result arrives. A process that exits without a result counts as interrupted.
+pub(crate) async fn await_result(
+    input: &mut OwnedReadHalf,
+    on_progress: impl Fn(JobProgress),
+) -> Result<JobResult> {
     while let Some(update) = receive::<JobUpdate>(input).await? {
         match update.what {
-            Some(job_update::What::Progress(progress)) => show(progress),
+            Some(job_update::What::Progress(progress)) => on_progress(progress),
             Some(job_update::What::Result(result)) => return Ok(result),
             Some(job_update::What::Accepted(_)) | None => {}
         }
@@ -219,9 +227,9 @@ pub(crate) async fn await_result(input: &mut OwnedReadHalf, show: impl Fn(JobPro
 }
 
 impl From<Order> for Request {
-    fn from(order: Order) -> Self {
+    fn from(job_request: Order) -> Self {
         Self {
-            order: Some(order),
+            order: Some(job_request),
             limits: None,
         }
     }

@@ -1,9 +1,9 @@
-//! A test restore: a cluster brought back into a scratch directory, a server started on it, everything looked at, and all of it
-//! removed again. Snapshots of files are restored there and compared (`files`).
+//! Test restores. A PostgreSQL cluster is restored into a scratch directory, started, checked and then removed. File
+//! snapshots are restored there and compared (`files`).
 //!
-//! The server is as alone as this machine allows: it listens at no address, in a network namespace of its own, with settings
-//! of our own; it archives nowhere, subscribes to nothing, loads no library by itself. `scratch` makes sure that nothing
-//! stays, whatever happens to this process.
+//! The server is isolated as far as the host allows. It listens on no address, and runs in its own network namespace
+//! with settings that the agent writes. It archives nothing, runs no subscriptions and loads no library automatically.
+//! `scratch` ensures that the data is removed even if this process crashes.
 
 mod amcheck;
 mod by_kind;
@@ -35,10 +35,11 @@ use holdfast_proto::v1::{JobResult, TestRestoreWork};
 use holdfast_restore::postgres::Backup;
 use trial::Trial;
 
-/// Carries a test restore out. One at a time on an agent. An automatic test that would strain the host ends as cancelled.
+/// Runs a test restore. An agent runs one at a time. An automatic test that would exhaust the host's resources ends as
+/// cancelled.
 ///
 /// # Errors
-/// When nothing can be said of the snapshot: it was not tried to the end for a reason of this machine, or somebody stopped it.
+/// If there is no verdict on the snapshot, because a problem of this host or a cancellation ended the test early.
 pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWork) -> Result<JobResult> {
     match run_test(context, source, work).await {
         Err(error) if work.is_automatic && error.kind() == ErrorKind::NoSpace => Ok(JobResult {
@@ -65,7 +66,7 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
     context.set_phase(Phase::Restore);
     let recovery = recovery
         .as_ref()
-        .map(|to| recovery_target::recovery(to, TargetAction::Promote, true))
+        .map(|spec| recovery_target::recovery(spec, TargetAction::Promote, true))
         .transpose()?;
     let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
     let _turn = tokio::select! {
@@ -111,13 +112,13 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
     context.set_phase(Phase::Clean);
     tracing::debug!(target: "holdfast::phase", phase = "test-clean");
     let removed = blocking(move || scratch.remove()).await;
-    let stays = removed.err().map(|error| {
+    let cleanup_note = removed.err().map(|error| {
         tracing::error!(%error, "cannot remove a test restore directory; will retry at the next start");
         format!("its scratch directory could not be removed; the agent retries at its next start: {error}")
     });
     let mut result = outcome?;
-    if let (Some(stays), Some(report)) = (stays, &mut result.test) {
-        report.notes.push(stays);
+    if let (Some(cleanup_note), Some(report)) = (cleanup_note, &mut result.test) {
+        report.notes.push(cleanup_note);
     }
     Ok(JobResult {
         snapshot: snapshot.clone(),
@@ -125,7 +126,7 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
     })
 }
 
-/// Removes what earlier processes left of test restores and drills. Blocks.
+/// Removes the test restores and drills that earlier processes left behind. Blocks.
 ///
 /// # Errors
 /// If the scratch directory cannot be listed.
@@ -134,7 +135,7 @@ pub fn clear(root: &std::path::Path) -> Result<()> {
     scratch::clear(root)
 }
 
-/// On a thread that may wait.
+/// Runs blocking work on another thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {

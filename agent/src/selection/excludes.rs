@@ -1,4 +1,5 @@
-//! Exclude rules as people write them, read for one root.
+//! Converts a source's exclude patterns, as users write them, into the rules for one root, and tracks which patterns
+//! had an effect.
 
 use crate::error::{AgentError, Result};
 use holdfast_core::limits::{EXCLUDE_RULE_LEN_MAX, EXCLUDE_RULES_MAX};
@@ -12,7 +13,7 @@ use std::{
     },
 };
 
-/// A source's patterns as they were written, and which of them had an effect below any root.
+/// A source's patterns as written, each with a flag for whether it has matched below any root.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Patterns(Arc<Vec<(String, AtomicBool)>>);
 
@@ -24,38 +25,45 @@ impl Patterns {
         ))
     }
 
-    /// Those without effect so far.
+    /// Returns the patterns that have not matched so far.
     pub fn unused(&self) -> Vec<&str> {
-        let with = |used: bool| {
+        let patterns_where = |used: bool| {
             let patterns = self
                 .0
                 .iter()
                 .filter(move |(_, is_used)| is_used.load(Relaxed) == used);
             patterns.map(|(pattern, _)| pattern.as_str())
         };
-        // One that stands there twice had its effect.
-        let used: BTreeSet<&str> = with(true).collect();
-        let unused: BTreeSet<&str> = with(false).filter(|pattern| !used.contains(pattern)).collect();
+        // A duplicated pattern counts as used if any of its copies matched.
+        let used: BTreeSet<&str> = patterns_where(true).collect();
+        let unused: BTreeSet<&str> = patterns_where(false)
+            .filter(|pattern| !used.contains(pattern))
+            .collect();
         unused.into_iter().collect()
     }
 }
 
-/// The rules of one root; none unless it says otherwise.
+/// The exclude rules of one root. The default excludes nothing.
 #[derive(Debug, Default)]
 pub struct Excludes {
     patterns: Patterns,
-    /// Each pattern in gitignore's form, relative to the root.
+    /// Each pattern in gitignore syntax, relative to the root.
     lines: Vec<String>,
     rules: ExcludeRules,
 }
 
 impl Excludes {
-    /// Reads patterns for a root, which has these paths: as it is written, and without links.
-    pub(super) fn new(patterns: &Patterns, roots: [&Path; 2], has: impl Fn(&Path) -> bool) -> Result<Self> {
+    /// Compiles the patterns for one root. `roots` holds its path as written and with symbolic links resolved.
+    /// `root_has_entry` reports whether a name exists in the root.
+    pub(super) fn new(
+        patterns: &Patterns,
+        roots: [&Path; 2],
+        root_has_entry: impl Fn(&Path) -> bool,
+    ) -> Result<Self> {
         let lines = patterns
             .0
             .iter()
-            .map(|(pattern, _)| ExcludeRules::line(pattern, roots, &has));
+            .map(|(pattern, _)| ExcludeRules::line(pattern, roots, &root_has_entry));
         let lines: Vec<String> = lines.collect();
         let rules = ExcludeRules::new(lines.iter().map(String::as_str)).map_err(AgentError::Invalid)?;
         Ok(Self {
@@ -65,12 +73,12 @@ impl Excludes {
         })
     }
 
-    /// Whether nothing can be left out.
+    /// Whether there are no rules.
     pub(super) fn is_empty(&self) -> bool {
         self.rules.is_empty()
     }
 
-    /// Whether a path relative to the root is left out.
+    /// Whether a path, relative to the root, is excluded. Marks the deciding pattern as used.
     pub(super) fn leave_out(&self, path: &Path, is_dir: bool) -> bool {
         let Some(decision) = self.rules.decide(path, is_dir) else {
             return false;
@@ -83,16 +91,16 @@ impl Excludes {
         decision.leaves_out
     }
 
-    /// The rules as a snapshot records them, in what is left of `room`; what does not fit is said to leave out everything,
-    /// so that no restore removes what it does not know of.
-    pub(super) fn recorded(&self, room: &mut usize) -> Vec<String> {
-        // Each has a length of at most 2 bytes.
+    /// Returns the rules to record in the snapshot, and subtracts their size from `budget`. Rules that do not fit are
+    /// recorded as excluding everything, so that a restore never deletes files that may have been excluded.
+    pub(super) fn recorded(&self, budget: &mut usize) -> Vec<String> {
+        // Each rule's length prefix takes at most 2 bytes.
         let len: usize = self.lines.iter().map(|line| line.len() + 2).sum();
         let fits = self.lines.len() <= EXCLUDE_RULES_MAX
             && self.lines.iter().all(|line| line.len() <= EXCLUDE_RULE_LEN_MAX)
-            && len <= *room;
+            && len <= *budget;
         if fits {
-            *room -= len;
+            *budget -= len;
             self.lines.clone()
         } else {
             vec!["*".to_owned()]
@@ -108,7 +116,7 @@ mod tests {
     fn patterns_mean_what_people_mean() {
         let roots = [Path::new("/srv/team"), Path::new("/mnt/disk/team")];
         for (pattern, expected) in [
-            // As in .gitignore.
+            // Patterns that mean the same as in .gitignore.
             ("*.tmp", "*.tmp"),
             ("/cache/", "/cache/"),
             ("a/b", "a/b"),
@@ -116,7 +124,7 @@ mod tests {
             ("!keep", "!keep"),
             ("/srv", "/srv"),
             ("/srv/teams/a", "/srv/teams/a"),
-            // Not as there.
+            // Patterns that are interpreted differently.
             ("#recycle", "\\#recycle"),
             ("!#recycle", "!#recycle"),
             ("./old", "/old"),
@@ -126,7 +134,7 @@ mod tests {
             ("/srv//team/thumbs/", "/thumbs/"),
             ("!/srv/team/a/*.jpg", "!/a/*.jpg"),
             ("/mnt/disk/team/thumbs", "/thumbs"),
-            // The root itself, which is not left out by this.
+            // The root itself, which these patterns do not exclude.
             ("/srv/team/", "/srv/team/"),
             (".", "."),
         ] {
@@ -136,13 +144,16 @@ mod tests {
                 "{pattern}"
             );
         }
-        // There is a /srv/team/srv.
-        let has = |name: &Path| name == Path::new("srv");
+        // The root has an entry named `srv`, so the pattern is taken as relative to the root.
+        let root_has_entry = |name: &Path| name == Path::new("srv");
         assert_eq!(
-            ExcludeRules::line("/srv/team/thumbs", roots, has),
+            ExcludeRules::line("/srv/team/thumbs", roots, root_has_entry),
             "/srv/team/thumbs"
         );
-        assert_eq!(ExcludeRules::line("/mnt/disk/team/thumbs", roots, has), "/thumbs");
+        assert_eq!(
+            ExcludeRules::line("/mnt/disk/team/thumbs", roots, root_has_entry),
+            "/thumbs"
+        );
     }
 
     #[test]
@@ -150,8 +161,8 @@ mod tests {
         let patterns = ["*.tmp", "#recycle", "old", "*.tmp", "!keep"].map(str::to_owned);
         let patterns = Patterns::new(&patterns);
         let roots = ["/a", "/b"].map(Path::new);
-        let of = |root: &Path| Excludes::new(&patterns, [root, root], |_| false).unwrap();
-        let (a, b) = (of(roots[0]), of(roots[1]));
+        let excludes_for = |root: &Path| Excludes::new(&patterns, [root, root], |_| false).unwrap();
+        let (a, b) = (excludes_for(roots[0]), excludes_for(roots[1]));
         assert_eq!(patterns.unused(), ["!keep", "#recycle", "*.tmp", "old"]);
         assert!(a.leave_out(Path::new("x/y.tmp"), false) && b.leave_out(Path::new("#recycle"), true));
         assert!(!a.leave_out(Path::new("keep"), false));
@@ -163,9 +174,9 @@ mod tests {
         let patterns = Patterns::new(&["*.tmp".to_owned(), "#a".to_owned()]);
         let root = Path::new("/a");
         let rules = Excludes::new(&patterns, [root, root], |_| false).unwrap();
-        let mut room = 20;
-        assert_eq!(rules.recorded(&mut room), ["*.tmp", "\\#a"]);
-        assert_eq!(room, 8);
-        assert_eq!(rules.recorded(&mut room), ["*"]);
+        let mut budget = 20;
+        assert_eq!(rules.recorded(&mut budget), ["*.tmp", "\\#a"]);
+        assert_eq!(budget, 8);
+        assert_eq!(rules.recorded(&mut budget), ["*"]);
     }
 }

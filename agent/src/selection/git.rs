@@ -16,7 +16,7 @@ use std::{
 /// The directories in which Git creates `*.lock` files, besides the Git directory itself.
 const LOCKED_DIRS: [&[u8]; 6] = [b"info", b"logs", b"objects", b"refs", b"reftable", b"worktrees"];
 
-/// What to read below one root. Paths are relative to the root.
+/// The rules for reading the Git repositories below one root. Paths are relative to the root.
 #[derive(Debug, Default)]
 pub struct GitRules {
     /// The Git directories, each with the content of its alternates file.
@@ -57,15 +57,16 @@ impl GitRules {
         }
     }
 
-    /// The plan for a directory whose entries must be read in a particular order.
+    /// Returns the read order for a directory whose entries must be read in stages.
     pub(crate) fn staged_read(self: &Arc<Self>, path: &[u8]) -> Option<StagedRead> {
         let is_staged = self.repositories.contains_key(path) || self.is_alternate && path.is_empty();
         is_staged.then(|| StagedRead::new(Arc::clone(self), path))
     }
 }
 
-/// Locks and temporary files would block or clutter a restored repository. Commit graphs and multi-pack
-/// indexes are caches that may describe objects newer than the backup.
+/// Whether a path in a Git directory is omitted from the backup. Locks and temporary files would block or clutter a
+/// restored repository. Commit graphs and multi-pack indexes are caches that may describe objects newer than the
+/// backup.
 fn is_disposable(path: &[u8]) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or(path);
     let begins = |prefixes: &[&[u8]]| prefixes.iter().any(|prefix| name.starts_with(prefix));
@@ -103,7 +104,8 @@ fn is_object_file(dir: &[u8], name: &[u8]) -> bool {
     !is_temporary && (dir != b"pack" || is_pack())
 }
 
-/// A repository's owner chooses its alternates and receives their files in a restore, so nothing but objects may be read there.
+/// Whether a file in an alternate is named like an object. A repository's owner chooses its alternates and receives
+/// their files in a restore, so only objects may be read there.
 fn has_object_name(dir: &[u8], name: &[u8]) -> bool {
     /// The length of a SHA-1 or SHA-256 ID, less the two digits in the directory's name.
     const LOOSE_NAME_LENS: [usize; 2] = [38, 62];

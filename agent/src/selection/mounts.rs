@@ -1,4 +1,5 @@
-//! What is mounted where, as the kernel lists it: known without touching a file system whose server may be away.
+//! Reads the kernel's mount table. It identifies mount points without accessing their file systems, whose servers may
+//! be offline.
 
 use holdfast_core::limits::MOUNT_TABLE_MAX;
 use holdfast_repo::LeftOut;
@@ -12,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// File systems whose files are not data: magic numbers (linux/magic.h) and names.
+/// The magic numbers (linux/magic.h) and names of pseudo file systems, whose files hold no data to back up.
 const PSEUDO: &[(u64, &[u8])] = &[
     (0x9fa0, b"proc"),
     (0x6265_6572, b"sysfs"),
@@ -36,22 +37,23 @@ const PSEUDO: &[(u64, &[u8])] = &[
     (0x6757_6f5f, b"rpc_pipefs"),
 ];
 
-/// What is to be mounted there when somebody opens it may well hold data.
+/// An autofs mount point is not skipped as a pseudo file system, because the file system that is mounted there on
+/// access may hold data.
 const AUTOFS: &[u8] = b"autofs";
 
-/// Whether an open directory is on a file system whose files are not data.
+/// Whether an open directory is on a pseudo file system.
 pub(crate) fn is_pseudo(dir: &OwnedFd) -> bool {
     fstatfs(dir).is_ok_and(|fs| PSEUDO.iter().any(|(magic, _)| *magic == fs.f_type as u64))
 }
 
-/// Mount points below a root, relative to it, and as what they are left out.
+/// The mount points below a root, relative to it, each with the reason for skipping it.
 pub(super) type MountPoints = HashMap<PathBuf, LeftOut>;
 
-/// The kernel's list of what is mounted, or nothing where it cannot be read.
+/// The content of the kernel's mount table; empty if it cannot be read.
 pub(super) struct MountTable(Vec<u8>);
 
 impl MountTable {
-    /// Reads it.
+    /// Reads the mount table of this process.
     pub fn read() -> Self {
         let mut lines = Vec::new();
         let file = File::open("/proc/self/mountinfo");
@@ -62,47 +64,47 @@ impl MountTable {
         Self(lines)
     }
 
-    /// What is mounted below a directory, whose path leads through no link.
+    /// Returns the mount points below `dir`, whose path must not contain symbolic links.
     pub fn below(&self, dir: &Path) -> MountPoints {
         let mounts = self.0.split(|byte| *byte == b'\n').filter_map(mount);
         mounts
-            .filter_map(|(point, name)| {
+            .filter_map(|(point, fs_type)| {
                 let point = point.strip_prefix(dir).ok()?;
-                let is_pseudo = name != AUTOFS && PSEUDO.iter().any(|(_, pseudo)| *pseudo == name);
-                let why = if is_pseudo {
+                let is_pseudo = fs_type != AUTOFS && PSEUDO.iter().any(|(_, pseudo)| *pseudo == fs_type);
+                let reason = if is_pseudo {
                     LeftOut::Pseudo
                 } else {
                     LeftOut::Mount
                 };
-                (!point.as_os_str().is_empty()).then(|| (point.to_owned(), why))
+                (!point.as_os_str().is_empty()).then(|| (point.to_owned(), reason))
             })
             .collect()
     }
 }
 
-/// Where something is mounted, and the name of its file system, from a line of `/proc/self/mountinfo` (proc(5)).
+/// Parses the mount point and the file system type from a line of `/proc/self/mountinfo` (proc(5)).
 fn mount(line: &[u8]) -> Option<(PathBuf, &[u8])> {
     let mut fields = line.split(|byte| *byte == b' ');
     let point = unescaped(fields.nth(4)?);
-    let name = fields.skip_while(|field| *field != b"-").nth(1)?;
-    Some((OsString::from_vec(point).into(), name))
+    let fs_type = fields.skip_while(|field| *field != b"-").nth(1)?;
+    Some((OsString::from_vec(point).into(), fs_type))
 }
 
-/// Blanks and the like stand as a backslash and three octal digits.
+/// Decodes a field in which whitespace and similar bytes are written as a backslash and three octal digits.
 fn unescaped(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
-    while let Some((first, more)) = rest.split_first() {
-        let digits = more.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
+    while let Some((first, tail)) = rest.split_first() {
+        let digits = tail.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
         let byte = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
         match byte.filter(|_| *first == b'\\') {
             Some(byte) => {
                 out.push(byte);
-                rest = &more[3..];
+                rest = &tail[3..];
             }
             None => {
                 out.push(*first);
-                rest = more;
+                rest = tail;
             }
         }
     }

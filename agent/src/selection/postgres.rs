@@ -1,4 +1,4 @@
-//! What of a cluster's directories goes into a backup, and which of their files consist of pages.
+//! Decides which entries of a PostgreSQL cluster's directories are backed up, and which files consist of pages.
 
 pub(crate) mod pages;
 
@@ -11,30 +11,30 @@ use std::{
     sync::Arc,
 };
 
-/// Rules of one directory of a running cluster.
+/// The rules for the data directory or one tablespace of a running cluster.
 #[derive(Debug)]
 pub struct ClusterRules {
     layout: Layout,
     place: Place,
-    /// What its files are called in the list of damaged pages, before their path.
+    /// The prefix of this directory's file paths in the list of damaged pages.
     name: String,
     blocks_per_file: u32,
-    /// None where pages carry no checksums.
+    /// `None` if the cluster has no page checksums.
     watch: Option<Arc<PageWatch>>,
 }
 
-/// A file of pages.
+/// A relation file, which consists of pages.
 #[derive(Debug)]
 pub struct RelationPages<'r> {
     pub(super) watch: Option<&'r PageWatch>,
-    /// As it is called in the list of damaged pages.
+    /// The file's name in the list of damaged pages.
     pub(super) name: String,
-    /// Of its first page, within its fork.
+    /// The block number of the file's first page within its fork.
     pub(super) first_block: u32,
 }
 
 impl ClusterRules {
-    /// Of a directory that is called `name` in the list of damaged pages.
+    /// Creates the rules for a directory that appears as `name` in the list of damaged pages.
     #[must_use]
     pub fn new(
         version: PgVersion,
@@ -52,7 +52,7 @@ impl ClusterRules {
         }
     }
 
-    /// What becomes of a path that names something of that kind in `dir`.
+    /// Returns the action for the entry at `path`, which has type `kind` and is in the directory `dir`.
     pub(crate) fn fate(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> Fate {
         let path = path.as_os_str().as_bytes();
         let kind = match kind {
@@ -65,13 +65,13 @@ impl ClusterRules {
             Treatment::Keep if kind == EntryKind::File && self.is_reset(path, dir) => Fate::Leave,
             Treatment::Keep | Treatment::Tablespace(_) => Fate::Take,
             Treatment::KeepEmpty => Fate::Empty,
-            // pg_control is read by itself, once all else was.
+            // `pg_control` is read separately, after all other files.
             Treatment::Omit | Treatment::KeepLast => Fate::Leave,
         }
     }
 
-    /// Whether it is part of an unlogged relation, which recovery makes anew from its `_init` fork. Asked of the directory
-    /// name by name: that holds no list, however many relations there are.
+    /// Whether a file belongs to an unlogged relation, which PostgreSQL recovery recreates from its `_init` fork. The
+    /// fork is looked up for each file, so no list is kept in memory however many relations there are.
     fn is_reset(&self, path: &[u8], dir: &OwnedFd) -> bool {
         let Some(slash) = path.iter().rposition(|byte| *byte == b'/') else {
             return false;
@@ -85,12 +85,12 @@ impl ClusterRules {
             && rustix::fs::accessat(dir, init, Access::EXISTS, AtFlags::empty()).is_ok()
     }
 
-    /// Whether a symbolic link at that path stands for a part of the cluster.
+    /// Whether a symbolic link at `path` replaces a part of the cluster.
     pub(crate) fn is_moved_part(&self, path: &Path) -> bool {
         self.layout.is_moved_part(self.place, path.as_os_str().as_bytes())
     }
 
-    /// The file of pages at that path, if it is one.
+    /// Returns the relation file at `path`, if it is one.
     pub(crate) fn relation(&self, path: &Path) -> Option<RelationPages<'_>> {
         let file = self
             .layout
@@ -120,12 +120,12 @@ mod tests {
         }
         let open = OwnedFd::from(File::open(dir.path()).unwrap());
         let rules = rules(Place::DataDirectory);
-        let fate = |path: &str| rules.fate(Path::new(path), FileType::RegularFile, &open);
+        let action = |path: &str| rules.fate(Path::new(path), FileType::RegularFile, &open);
         for name in ["16384", "16384_fsm", "16384.1"] {
-            assert_eq!(fate(&format!("base/5/{name}")), Fate::Leave, "{name}");
+            assert_eq!(action(&format!("base/5/{name}")), Fate::Leave, "{name}");
         }
         for path in ["base/5/16384_init", "base/5/16385", "other/16384", "16384"] {
-            assert_eq!(fate(path), Fate::Take, "{path}");
+            assert_eq!(action(path), Fate::Take, "{path}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Rules of a root: what of it is read, and how.
+//! The rules of a root, which decide which of its entries are read and how.
 
 use super::Excludes;
 use crate::selection::{
@@ -13,77 +13,79 @@ use std::{
     sync::Arc,
 };
 
-/// What of a root is read.
+/// The rules that select the entries of a root.
 #[derive(Debug)]
 pub enum Rules {
-    /// Everything but what these patterns leave out.
+    /// Everything except the paths that these patterns exclude.
     Ignore(Excludes),
-    /// What belongs into a backup of the running PostgreSQL cluster whose directory it is.
+    /// The files that belong in a backup of the running PostgreSQL cluster that owns the directory.
     Cluster(ClusterRules),
-    /// Regular files of these names in the root itself, nothing else.
+    /// Only the regular files with these names, directly in the root.
     Only(BTreeSet<Vec<u8>>),
     /// The Git repositories below the root.
     Git(Arc<GitRules>),
 }
 
-/// What becomes of a name.
+/// How the engine treats a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// It is read.
+    /// Back up the entry.
     Take,
-    /// An empty directory stands for it, whatever it is.
+    /// Store an empty directory in its place, whatever its type.
     Empty,
-    /// As if it were not there.
+    /// Skip the entry.
     Leave,
 }
 
 impl Rules {
-    /// Whether anything at all can be left out.
+    /// Whether the rules exclude nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Ignore(rules) if rules.is_empty())
     }
 
-    /// What becomes of a path, relative to the root, which names something of that kind in `dir`.
+    /// Returns the action for the entry at `path`, relative to the root. The entry has type `kind` and is in the
+    /// directory `dir`.
     #[must_use]
     pub fn fate(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> Fate {
-        let is_left_out = match self {
+        let is_excluded = match self {
             Self::Ignore(rules) => rules.leave_out(path, kind.is_dir()),
             Self::Cluster(rules) => return rules.fate(path, kind, dir),
             Self::Only(names) => !kind.is_file() || !names.contains(path.as_os_str().as_bytes()),
             Self::Git(rules) => !rules.includes(path.as_os_str().as_bytes()),
         };
-        if is_left_out { Fate::Leave } else { Fate::Take }
+        if is_excluded { Fate::Leave } else { Fate::Take }
     }
 
-    /// What becomes of a path of which only the name is known, and perhaps whether it is a directory; none when more has to be.
+    /// Returns the action for an entry from its path and from whether it is a directory, or `None` if the rules need
+    /// more than that.
     #[must_use]
     pub fn fate_by_name(&self, path: impl FnOnce() -> PathBuf, is_dir: bool) -> Option<Fate> {
-        let is_left_out = match self {
+        let is_excluded = match self {
             Self::Ignore(rules) => rules.leave_out(&path(), is_dir),
             Self::Git(rules) => !rules.includes(path().as_os_str().as_bytes()),
             Self::Cluster(_) | Self::Only(_) => return None,
         };
-        Some(if is_left_out { Fate::Leave } else { Fate::Take })
+        Some(if is_excluded { Fate::Leave } else { Fate::Take })
     }
 
-    /// The exclude rules as the snapshot records them, in what is left of `room`.
+    /// Returns the exclude rules to record in the snapshot, and subtracts their size from `budget`.
     #[must_use]
-    pub fn recorded(&self, room: &mut usize) -> Vec<String> {
+    pub fn recorded(&self, budget: &mut usize) -> Vec<String> {
         match self {
-            Self::Ignore(rules) => rules.recorded(room),
+            Self::Ignore(rules) => rules.recorded(budget),
             Self::Cluster(_) | Self::Only(_) | Self::Git(_) => Vec::new(),
         }
     }
 
-    /// Whether files change under the reader as a matter of course, and their owner has a log that repairs what was
-    /// read of them, or replaces them atomically: they are read once.
+    /// Whether the files are expected to change while they are read. Their owner either has a log that repairs an
+    /// inconsistent copy or replaces them atomically, so they are read only once.
     #[must_use]
     pub fn is_live(&self) -> bool {
         matches!(self, Self::Cluster(_) | Self::Git(_))
     }
 
-    /// The plan for a directory whose entries must be read in a particular order.
+    /// Returns the read order for a directory whose entries must be read in stages.
     pub(crate) fn staged_read(&self, path: impl FnOnce() -> PathBuf) -> Option<StagedRead> {
         match self {
             Self::Git(rules) => rules.staged_read(path().as_os_str().as_bytes()),
@@ -91,7 +93,7 @@ impl Rules {
         }
     }
 
-    /// Whether a symbolic link at that path stands for data that belongs to the root, and was moved elsewhere.
+    /// Whether a symbolic link at `path` replaces data that belongs to the root but was moved elsewhere.
     #[must_use]
     pub fn is_moved_part(&self, path: &Path) -> bool {
         match self {
@@ -100,7 +102,7 @@ impl Rules {
         }
     }
 
-    /// What is known of a file that a database rewrites page by page.
+    /// Returns the page layout of the file at `path`, if it is a relation file that a database rewrites page by page.
     #[must_use]
     pub fn relation(&self, path: &Path) -> Option<RelationPages<'_>> {
         match self {
@@ -119,15 +121,15 @@ mod tests {
     fn of_named_files_nothing_else_is_taken() {
         let dir = OwnedFd::from(File::open("/").unwrap());
         let rules = Rules::Only([b"a".to_vec(), b"dir".to_vec()].into());
-        let fate = |path: &str, kind| rules.fate(Path::new(path), kind, &dir);
-        assert_eq!(fate("a", FileType::RegularFile), Fate::Take);
+        let action = |path: &str, kind| rules.fate(Path::new(path), kind, &dir);
+        assert_eq!(action("a", FileType::RegularFile), Fate::Take);
         for (path, kind) in [
             ("b", FileType::RegularFile),
             ("dir", FileType::Directory),
             ("a", FileType::Symlink),
             ("sub/a", FileType::RegularFile),
         ] {
-            assert_eq!(fate(path, kind), Fate::Leave, "{path}");
+            assert_eq!(action(path, kind), Fate::Leave, "{path}");
         }
         assert!(!rules.is_live() && rules.relation(Path::new("a")).is_none());
     }

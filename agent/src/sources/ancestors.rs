@@ -1,5 +1,5 @@
-//! What a snapshot's root says for restores onto other hosts: the directories above its trees, which may have to be made
-//! there, and the names of owners, who may have other numbers.
+//! Records the metadata that a restore onto another host needs: the ancestor directories of each tree, which may have
+//! to be created there, and the names of owners, whose numeric IDs may differ.
 
 use crate::engine::xattrs_above;
 use holdfast_core::{Accounts, limits::ROOT_ABOVE_LEN_MAX};
@@ -12,26 +12,29 @@ use std::{
     path::Path,
 };
 
-/// Longest name of an owner: no system has longer ones.
+/// Maximum length of a user or group name. No system has longer ones.
 const NAME_MAX: usize = 255;
-/// What a directory takes besides its extended attributes, at most.
+/// Maximum encoded size of a directory, excluding its extended attributes.
 const DIR_LEN: usize = 40;
 
-/// Notes the directories above each tree as they are now, once where trees share them. What cannot be had, or has no room, is left
-/// out: a restore makes such a directory as it makes any other.
+/// Records the current metadata of each tree's ancestor directories. A shared ancestor is recorded once. Directories
+/// that are unreadable or exceed the size budget are omitted, and a restore creates them with default attributes.
 pub(super) fn note(trees: &mut [RootTree]) {
-    let (mut known, mut room) = (HashSet::new(), ROOT_ABOVE_LEN_MAX);
+    let (mut recorded, mut budget) = (HashSet::new(), ROOT_ABOVE_LEN_MAX);
     for tree in trees {
         let path = Path::new(OsStr::from_bytes(&tree.path));
         let mut above = Vec::new();
-        // Its parent first. Behind one that an earlier tree has, that one has all.
+        // Walk up from the parent. If an earlier tree has recorded a directory, it covers that directory's ancestors
+        // too.
         for dir in path.ancestors().skip(1) {
-            if known.contains(dir) {
+            if recorded.contains(dir) {
                 break;
             }
-            let Some(found) = look(dir, &mut room) else { break };
-            known.insert(dir.to_owned());
-            above.push(found);
+            let Some(metadata) = look(dir, &mut budget) else {
+                break;
+            };
+            recorded.insert(dir.to_owned());
+            above.push(metadata);
         }
         if !above.is_empty() {
             above.reverse();
@@ -40,14 +43,14 @@ pub(super) fn note(trees: &mut [RootTree]) {
     }
 }
 
-/// The way to a root may lead through links, as it did when the root was opened.
-fn look(dir: &Path, room: &mut usize) -> Option<DirAbove> {
+/// Reads a directory's metadata and deducts its size from `budget`. Follows symlinks, as opening the root did.
+fn look(dir: &Path, budget: &mut usize) -> Option<DirAbove> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let dir = rustix::fs::open(dir, flags, Mode::empty()).ok()?;
     let stat = rustix::fs::fstat(&dir).ok()?;
-    let mut left = room.checked_sub(DIR_LEN)?;
-    let xattrs = xattrs_above(dir.as_fd(), &mut left)?;
-    *room = left;
+    let mut remaining = budget.checked_sub(DIR_LEN)?;
+    let xattrs = xattrs_above(dir.as_fd(), &mut remaining)?;
+    *budget = remaining;
     Some(DirAbove {
         mode: stat.st_mode & 0o7777,
         uid: stat.st_uid,
@@ -60,27 +63,27 @@ fn look(dir: &Path, room: &mut usize) -> Option<DirAbove> {
     })
 }
 
-/// Notes the names of all owners that this host's accounts name: of what is in the trees, of the trees themselves, and of the
-/// directories above them.
+/// Records this host's names for the owners of the files in the trees, of the trees themselves, and of their ancestor
+/// directories.
 pub(crate) fn name_owners(sealed: &mut RootSealed, uids: &BTreeSet<u32>, gids: &BTreeSet<u32>) {
     let (mut uids, mut gids) = (uids.clone(), gids.clone());
     for tree in &sealed.trees {
         uids.insert(tree.entry.uid);
         gids.insert(tree.entry.gid);
-        let more = tree
+        let attributes = tree
             .entry
             .attributes
             .as_ref()
-            .and_then(|more| more.of_tree.as_ref());
-        for dir in more.into_iter().flat_map(|more| &more.above) {
+            .and_then(|attributes| attributes.of_tree.as_ref());
+        for dir in attributes.into_iter().flat_map(|attributes| &attributes.above) {
             uids.insert(dir.uid);
             gids.insert(dir.gid);
         }
     }
-    let left_out = sealed.set_owners(names(Accounts::USERS, &uids), names(Accounts::GROUPS, &gids));
-    if left_out > 0 {
+    let omitted = sealed.set_owners(names(Accounts::USERS, &uids), names(Accounts::GROUPS, &gids));
+    if omitted > 0 {
         tracing::warn!(
-            count = left_out,
+            count = omitted,
             "too many owners to record all names in the snapshot; the rest are recorded by numeric ID only"
         );
     }
@@ -125,9 +128,10 @@ mod tests {
     }
 
     fn above(tree: &RootTree) -> &[DirAbove] {
-        let more = tree.entry.attributes.as_ref();
-        more.and_then(|more| more.of_tree.as_deref())
-            .map_or(&[], |more| &more.above)
+        let attributes = tree.entry.attributes.as_ref();
+        attributes
+            .and_then(|attributes| attributes.of_tree.as_deref())
+            .map_or(&[], |attributes| &attributes.above)
     }
 
     #[test]

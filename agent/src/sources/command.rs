@@ -29,7 +29,7 @@ use std::{
     time::Duration,
 };
 
-/// The time after the timeout in which a command that is still running is terminated and reports the timeout itself.
+/// Extra time after the timeout, in which a command that is still running is terminated and reports the timeout itself.
 const UPLOAD_GRACE: Duration = Duration::from_secs(4);
 
 pub(super) struct Command;
@@ -48,7 +48,7 @@ impl SourceKind for Command {
         Ok(Box::new(backup))
     }
 
-    /// Runs no command.
+    /// Checks the configured commands without running them.
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let Backup {
             config, invocation, ..
@@ -75,7 +75,7 @@ impl SourceKind for Command {
     }
 }
 
-/// The reason why a command could not be started, if there is one.
+/// Returns a finding if the command cannot be started.
 pub(super) fn finding(invocation: &Invocation) -> Option<CheckFinding> {
     Some(CheckFinding {
         what: "command".into(),

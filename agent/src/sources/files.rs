@@ -24,12 +24,13 @@ pub(super) struct Files(pub FilesSpec);
 impl SourceKind for Files {
     async fn prepare(&self, context: &JobContext, _: &SourceRef) -> Result<Box<dyn Capture>> {
         let (spec, allow) = (self.0.clone(), context.config.allow.clone());
-        // A directory that the administrator chose as `scratch` may hold other data, so only the default is left out.
-        let own = [
+        // A directory that the administrator chose as `scratch` may hold other data, so only the default one is
+        // excluded.
+        let agent_dirs = [
             context.state.dir().to_owned(),
             crate::config::default_scratch(context.state.dir()),
         ];
-        let selection = blocking(move || Selection::open(&spec, &allow, &own)).await?;
+        let selection = blocking(move || Selection::open(&spec, &allow, &agent_dirs)).await?;
         Ok(Box::new(FilesCapture(Arc::new(selection))))
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the `[hooks.NAME]` commands of `agent.toml` before and after a backup of any kind.
 //!
-//! A marker file exists from before the pre-hook until after the post-hook. If the agent is killed in between,
-//! or the post-hook is, it runs the post-hook at its next start.
+//! A marker file exists from before the pre-hook until after the post-hook. If the agent or the post-hook is killed in
+//! between, the agent runs the post-hook at its next start.
 
 use super::{command::finding, writer::blocking};
 use crate::{
@@ -32,7 +32,7 @@ use std::{
 };
 
 const MARKER_SUFFIX: &str = ".post-pending";
-/// How often a post-hook is started in a row if it is killed from outside.
+/// Maximum number of consecutive attempts to run a post-hook that is killed by another process.
 const POST_ATTEMPTS: usize = 2;
 /// How often the limits of a backup are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,7 +61,7 @@ impl<'h> Hooks<'h> {
         if let Some(post) = self.post("", None) {
             let marker = self.marker();
             blocking(move || {
-                // A pre-hook must not run if nothing could undo it.
+                // Do not run the pre-hook unless the post-hook that undoes it can be started.
                 post.check()?;
                 let written = marker
                     .parent()
@@ -77,7 +77,8 @@ impl<'h> Hooks<'h> {
         run(self.pre(), Arc::clone(cancel), Arc::default()).await
     }
 
-    /// Returns when the backup must stop so that the post-hook can run: with the limit that it exceeded, or when it is cancelled.
+    /// Waits until the backup must stop so that the post-hook can run. Returns the error for the exceeded limit, or
+    /// `None` if the job was cancelled.
     pub async fn wait_for_limit(&self, context: &JobContext, outage: &Outage) -> Option<AgentError> {
         if !self.config.limits_backup() {
             return std::future::pending().await;
@@ -192,7 +193,7 @@ pub(crate) async fn run_pending(config: &Config, state: &State) {
     }
 }
 
-/// Sets `was_killed` if the hook was ended by a signal that this agent did not send.
+/// Runs a hook, if there is one. Sets `was_killed` if it was ended by a signal that this agent did not send.
 async fn run(hook: Option<Invocation>, cancel: Arc<AtomicBool>, was_killed: Arc<AtomicBool>) -> Result<()> {
     let Some(hook) = hook else { return Ok(()) };
     tracing::info!("running {}", hook.label);

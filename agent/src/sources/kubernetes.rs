@@ -126,7 +126,8 @@ impl Capture for Backup {
     }
 }
 
-/// The cluster and its credentials come from `agent.toml`, never from the job.
+/// Builds the restorer for a Kubernetes snapshot. The cluster and its credentials come from `agent.toml`, never from
+/// the job.
 pub(super) fn restorer(
     context: &JobContext,
     source: &SourceRef,

@@ -1,4 +1,4 @@
-//! Reports what a backup measured, for anomaly detection.
+//! Reports a backup's measurements to the controllers, for anomaly detection.
 
 use super::Work;
 use holdfast_policy::{Measures, Tally};

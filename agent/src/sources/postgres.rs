@@ -1,8 +1,9 @@
-//! Physical backups of PostgreSQL clusters: files of a running server, and the WAL that makes them one point in time.
+//! Physical backups of PostgreSQL clusters: the files of a running server, and the WAL that makes them consistent.
 //!
-//! One session with the server stays open from start to stop and until the snapshot is committed: whatever ends it, a crash
-//! of this process included, takes the server out of backup mode and gives its WAL free. [`backup()`] tells the order of
-//! things. What is known of PostgreSQL's formats is in `holdfast_postgres`; here is what asks servers and reads files.
+//! One session with the server stays open from the start of the backup until the snapshot is committed. If it ends for
+//! any reason, including a crash of this process, the server leaves backup mode and releases the retained WAL.
+//! [`backup()`] shows the order of the steps. The code for PostgreSQL's formats is in `holdfast_postgres`; this module
+//! queries servers and reads their files.
 
 mod backup;
 mod check;

@@ -95,7 +95,8 @@ impl Backup {
     }
 }
 
-/// An uncompressed archive has one line for each row, and a few for each definition.
+/// Counts lines to estimate the number of rows. An uncompressed archive has one line for each row, and a few for each
+/// definition.
 struct LineCounter<'c> {
     input: &'c mut dyn Read,
     lines: &'c mut u64,
@@ -137,7 +138,7 @@ impl Capture for Backup {
     }
 }
 
-/// Addresses, credentials and programs come from `agent.toml`. A job cannot supply SQL.
+/// Builds the restorer for a dump. Addresses, credentials and programs come from `agent.toml`; a job cannot supply SQL.
 pub(super) fn restorer(
     context: &JobContext,
     source: &SourceRef,
@@ -160,7 +161,7 @@ pub(super) fn restorer(
         ))),
     });
     let mut into = into.transpose()?;
-    // The section's database is only for the initial connection. A table returns to its own database.
+    // The section's database is only for the initial connection. A table is restored into its original database.
     if let (Some(server), Some(_)) = (&mut into, &options.table) {
         server.database = None;
     }

@@ -125,7 +125,8 @@ impl Capture for RedisCapture {
     }
 }
 
-/// Addresses, credentials and programs come from `agent.toml`, never from the job.
+/// Builds the restorer for a Redis snapshot. Addresses, credentials and programs come from `agent.toml`, never from the
+/// job.
 pub(crate) fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<RedisRestorer> {
     let into = server.map(|name| match instance(config, name)? {
         instance if instance.allow_restore => Ok(instance.clone()),

@@ -3,7 +3,7 @@
 use holdfast_core::{Clock as _, SystemClock, UnixMillis};
 use parking_lot::Mutex;
 
-/// How long the best observation is kept, at least. After twice this time it is replaced, so that drift is corrected.
+/// Minimum time for which the best observation is kept. It is replaced after twice this time, which corrects drift.
 const WINDOW_MS: u64 = 30_000;
 
 /// Catalog time, carried forward by the boot clock. Before the first observation it is this host's date.
@@ -26,7 +26,8 @@ impl ControllerClock {
     }
 }
 
-/// A message is always late, so the highest recent offset between the clocks is the most accurate.
+/// The offset between the controllers' clock and the boot clock. Messages always arrive late, so the highest recent
+/// offset is the most accurate.
 #[derive(Clone, Copy)]
 struct Estimate {
     window_start: u64,

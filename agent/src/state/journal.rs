@@ -1,4 +1,5 @@
-//! How far a journal was when this agent saw it last: controllers that show an older one have lost archived WAL.
+//! Remembers the latest journal position that this agent has seen. Controllers that report an older one have lost
+//! archived WAL.
 
 use holdfast_core::SourceRef;
 use holdfast_net::durable;
@@ -7,12 +8,12 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// Pages that are appended between two writes of the file: each is synced, and would cost as much as a page does.
+/// Number of appended pages between two writes of the file. Each write is synced, and costs as much as a page.
 const WRITTEN_EVERY: u64 = 64;
-/// Longest file that is read.
+/// Maximum size of the file.
 const FILE_MAX: usize = 64;
 
-/// The highest next page of a journal that this agent was told.
+/// The highest next-page number that the controllers have reported for a journal.
 pub(super) struct JournalHead {
     source: SourceRef,
     file: PathBuf,
@@ -21,7 +22,7 @@ pub(super) struct JournalHead {
 }
 
 impl JournalHead {
-    /// As an earlier process left it; 0 when there is none.
+    /// Loads the position that an earlier process saved, or starts at 0.
     pub fn new(source: SourceRef, file: PathBuf) -> Self {
         let seen = read(&file).unwrap_or(0);
         Self {
@@ -32,7 +33,8 @@ impl JournalHead {
         }
     }
 
-    /// Whether the journal is as far as it was, at least; if not, there is an alarm.
+    /// Records the position of a newly opened journal. Logs an alarm and returns `false` if it is older than the last
+    /// one seen.
     pub async fn opened(&self, next_page: u64) -> bool {
         let seen = self.seen.fetch_max(next_page, Ordering::Relaxed);
         if next_page < seen {
@@ -49,15 +51,15 @@ impl JournalHead {
         true
     }
 
-    /// A page was appended.
+    /// Records that a page was appended.
     pub async fn grew(&self, next_page: u64) {
         self.seen.fetch_max(next_page, Ordering::Relaxed);
         self.write(next_page, WRITTEN_EVERY).await;
     }
 
-    /// Writes the number if it is that far ahead of the one on disk.
-    async fn write(&self, next_page: u64, ahead: u64) {
-        if next_page < self.written.load(Ordering::Relaxed).saturating_add(ahead) {
+    /// Saves `next_page` if it is at least `min_advance` ahead of the saved number.
+    async fn write(&self, next_page: u64, min_advance: u64) {
+        if next_page < self.written.load(Ordering::Relaxed).saturating_add(min_advance) {
             return;
         }
         let file = self.file.clone();

@@ -1,4 +1,5 @@
-//! Which PostgreSQL sources have a server on this host, so that archiving is watched after a restart even if nothing is pushed.
+//! Remembers which PostgreSQL sources have a server on this host, so that archiving is monitored after a restart even
+//! if no WAL is pushed.
 
 use super::FILE_MAX;
 use holdfast_core::{Name, SourceRef};
@@ -12,10 +13,10 @@ use std::{
 use tokio::sync::Notify;
 
 const FILE: &str = "servers.json";
-/// Most sources that are remembered.
+/// Maximum number of sources that are remembered.
 const SOURCES_MAX: usize = 1024;
 
-/// What is remembered of a source's server.
+/// The saved details of a source's server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerRecord {
     /// The section of `agent.toml` that the source's document names.
@@ -24,16 +25,16 @@ pub(crate) struct ServerRecord {
     pub minimal_in: Option<String>,
 }
 
-/// See the module.
+/// The records of all monitored servers, backed by a file in the state directory.
 pub(crate) struct Servers {
     file: PathBuf,
     records: Mutex<BTreeMap<SourceRef, ServerRecord>>,
-    /// Has the servers asked for their state now.
+    /// Notified to trigger an immediate query of the servers' state.
     pub refresh: Notify,
 }
 
 impl Servers {
-    /// As an earlier process left them. What is lost is learned again with the next backup.
+    /// Loads the saved records. Lost records are recreated by the next backup.
     pub fn read(dir: &Path) -> Self {
         let file = dir.join(FILE);
         let records = durable::read(&file, FILE_MAX)
@@ -54,7 +55,7 @@ impl Servers {
         self.records.lock().get(source).cloned()
     }
 
-    /// Changes or makes a record. The file is written only when that changes something, which is rare.
+    /// Updates or creates a record. The file is written only if the record changed, which is rare.
     pub fn update(&self, source: &SourceRef, change: impl FnOnce(&mut ServerRecord)) {
         let mut records = self.records.lock();
         let before = records.get(source);

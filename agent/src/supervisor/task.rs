@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The source's last settings, as the controllers sent them.
 const SETTINGS: &str = "source";
-/// Longest settings file that is read.
+/// Maximum size of the settings file.
 const SETTINGS_MAX: usize = 1 << 20;
 /// The first and the longest pause before a follower is restarted.
 const RESTART_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
@@ -96,7 +96,7 @@ impl Task {
         false
     }
 
-    /// Runs the follower again and again until `stop` is cancelled.
+    /// Runs the follower, restarting it until `stop` is cancelled.
     async fn follow(&self, config: &Arc<Config>, stop: &CancellationToken) {
         let runs = async {
             let mut pause = RESTART_PAUSE.0;
@@ -111,7 +111,8 @@ impl Task {
                 {
                     self.failed(&error, "cannot follow the source; will retry");
                 }
-                // A failed run seals nothing, or one that keeps failing would store a page every few seconds.
+                // Do not seal after a failed run, because a follower that keeps failing would store a page every few
+                // seconds.
                 self.followed.end_writer(stop.is_cancelled()).await;
                 if began.elapsed() >= STABLE {
                     pause = RESTART_PAUSE.0;
@@ -128,12 +129,13 @@ impl Task {
         self.followed.end_sealer();
     }
 
-    /// Returns false if it was stopped first.
+    /// Releases the source's resources and removes its directory, retrying on errors. Returns false if it was stopped
+    /// first.
     async fn clean_up(&self, config: &Arc<Config>, stop: &CancellationToken) -> bool {
         let mut pause = RESTART_PAUSE.0;
         while !stop.is_cancelled() {
             let removed = async {
-                // Otherwise the follower never ran.
+                // Without saved settings or a supported kind, the follower never ran.
                 if self.dir.join(SETTINGS).exists() && self.follower().is_ok() {
                     self.attempt(Step::CleanUp, self.context(config, stop)).await?;
                 }

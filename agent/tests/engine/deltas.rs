@@ -1,4 +1,4 @@
-//! Changed parts of large files cost about what changed, and every version still comes back.
+//! Tests that a change to a large file stores little more than the changed bytes, and that every version restores.
 
 use crate::host::{Host, noise, real_tree, spec};
 use holdfast_core::ChunkId;
@@ -7,7 +7,7 @@ use std::{collections::HashSet, fs, os::unix::fs::FileExt as _, path::Path};
 
 const PAGE: usize = 8192;
 
-/// A file that is recognised as one that is rewritten in place.
+/// File content with an SQLite header, which the engine recognises as a file that is rewritten in place.
 fn image(len: usize) -> Vec<u8> {
     let mut bytes = noise(1, len);
     bytes[..16].copy_from_slice(b"SQLite format 3\0");
@@ -129,9 +129,9 @@ fn a_rotten_or_lost_signature_cache_costs_bytes_and_nothing_else() {
         let cache = host.state.path().join("source.signatures");
         let mut bytes = fs::read(&cache).unwrap();
         match rot {
-            // Every record is damaged somewhere.
+            // Damage every record.
             0 => bytes.iter_mut().step_by(997).for_each(|byte| *byte ^= 0x20),
-            // Records are exchanged: whole, but filed under another segment.
+            // Swap two records, so that each is intact but filed under the wrong segment.
             1 => {
                 let record = 4 + 32 + 1 + 128 * 32 + 32;
                 let (a, b) = bytes[8..].split_at_mut(record);
@@ -197,7 +197,7 @@ fn holes_are_neither_read_nor_stored_and_large_ones_are_by_arithmetic() {
     };
     assert!(host.entries(node).iter().all(|entry| entry.is_sparse));
 
-    // Beyond 1 TiB: nothing of it fits into memory or a store.
+    // A file above 1 TiB, which would fit neither in memory nor in the store.
     fs::remove_file(dir.path().join("only a hole")).unwrap();
     let huge = 3_u64 << 40;
     sparse("huge", huge, &[(2 << 40, 4096)]);

@@ -1,4 +1,5 @@
-//! What stands between an agent and good files: leases, long paths, a full disk of its own; and what reading must not do.
+//! Tests obstacles to reading intact files (leases, long paths, unwritable caches), and that reading has no side
+//! effects.
 
 use crate::host::{Host, make_tree, noise, spec};
 use holdfast_repo::{Entry, EntryKind};
@@ -11,7 +12,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-/// A file server that has leased a file to a client, and gives the lease back when it is asked.
+/// A process that holds a lease on a file, as a file server does for a client, and releases it on request.
 struct Server(Child);
 
 impl Server {
@@ -62,7 +63,7 @@ fn files_that_a_server_has_leased_are_read_once_it_gives_them_back() {
     }
 }
 
-/// The entry at the end of a chain of directories that have one entry each.
+/// Returns the depth and the last entry of a chain of nested directories.
 fn deepest(host: &Host, top: &Entry) -> (usize, Entry) {
     let (mut entry, mut depth) = (top.clone(), 0);
     while let EntryKind::Dir { node, .. } = entry.kind {
@@ -76,17 +77,17 @@ fn deepest(host: &Host, top: &Entry) -> (usize, Entry) {
 fn a_path_may_be_longer_than_the_kernel_takes_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let name = "long ".repeat(40);
-    let mut above: OwnedFd = fs::File::open(dir.path()).unwrap().into();
+    let mut parent: OwnedFd = fs::File::open(dir.path()).unwrap().into();
     for _ in 0..60 {
-        rustix::fs::mkdirat(&above, &name, Mode::RWXU).unwrap();
-        above = rustix::fs::openat(&above, &name, OFlags::RDONLY, Mode::empty()).unwrap();
+        rustix::fs::mkdirat(&parent, &name, Mode::RWXU).unwrap();
+        parent = rustix::fs::openat(&parent, &name, OFlags::RDONLY, Mode::empty()).unwrap();
     }
     let flags = OFlags::CREATE | OFlags::WRONLY;
     for (name, len) in [("a small file", 9), ("z large file", 3 << 20)] {
-        let file = rustix::fs::openat(&above, name, flags, Mode::RUSR).unwrap();
+        let file = rustix::fs::openat(&parent, name, flags, Mode::RUSR).unwrap();
         std::io::Write::write_all(&mut fs::File::from(file), &noise(1, len)).unwrap();
     }
-    rustix::fs::symlinkat("nowhere", &above, "link").unwrap();
+    rustix::fs::symlinkat("nowhere", &parent, "link").unwrap();
     let mut host = Host::new();
     let (outcome, stats) = host.back_up(&spec(dir.path()));
     let counts = stats.snapshot();
@@ -113,7 +114,7 @@ fn without_room_for_caches_runs_are_whole_and_send_nothing_twice() {
     let dir = tempfile::tempdir().unwrap();
     make_tree(dir.path());
     let mut host = Host::new();
-    // Where the files of the caches would be, nothing can be written.
+    // Directories in place of the cache files make the caches unwritable.
     for cache in ["source.nodes", "source.signatures"] {
         fs::create_dir(host.state.path().join(cache)).unwrap();
     }
@@ -123,7 +124,7 @@ fn without_room_for_caches_runs_are_whole_and_send_nothing_twice() {
     let counts = stats.snapshot();
     assert_eq!(again.trees, first.trees);
     assert_eq!(counts.files_unchanged, 804);
-    // The node of an empty directory is all that is sent: no run looks whether it will need one.
+    // Only the node of an empty directory is sent: every run sends it without checking whether it is needed.
     assert!(counts.bytes_stored < 300, "{counts:?}");
 }
 
@@ -134,7 +135,7 @@ fn reading_moves_no_access_times() {
     fs::create_dir(dir.path().join("sub")).unwrap();
     fs::write(dir.path().join("sub/small"), b"small").unwrap();
     fs::write(dir.path().join("sub/large"), noise(1, 3 << 20)).unwrap();
-    // Long ago: the next ordinary read would move it, also where the file system is mounted with `relatime`.
+    // An access time so old that an ordinary read would update it, even with the `relatime` mount option.
     let long_ago = Timestamps {
         last_access: Timespec {
             tv_sec: 1000,

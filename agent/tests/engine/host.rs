@@ -1,4 +1,4 @@
-//! A host that is backed up, and a remote side that keeps packs in memory and checks them.
+//! Test fixtures: a host that runs backups, and a `Remote` that verifies packs and keeps their blobs in memory.
 
 use bytes::Bytes;
 use holdfast_agent::{
@@ -74,13 +74,13 @@ impl Host {
         }
     }
 
-    /// What a run with nothing special needs.
+    /// Default engine settings for a backup of `spec`.
     pub fn settings(&self, spec: &FilesSpec) -> Settings {
         let own = [self.state.path().to_owned()];
         self.settings_of(Selection::open(spec, &["/".into()], &own).unwrap())
     }
 
-    /// The same for any selection.
+    /// Default engine settings for a backup of `selection`.
     pub fn settings_of(&self, selection: Selection) -> Settings {
         Settings {
             keys: Arc::clone(&self.keys),
@@ -107,6 +107,7 @@ impl Host {
         self.back_up_missing(spec, HashSet::new())
     }
 
+    /// Runs a backup after the controllers reported the `missing` chunks as lost.
     pub fn back_up_missing(&mut self, spec: &FilesSpec, missing: HashSet<ChunkId>) -> (Outcome, Arc<Stats>) {
         let settings = Settings {
             missing,
@@ -179,7 +180,7 @@ impl Host {
         }
     }
 
-    /// Everything below an entry: path -> (mode, mtime ns, content or target).
+    /// Adds `entry` and its descendants to `out`, as path -> (mode, mtime in ns, content or link target).
     pub fn flatten(&self, entry: &Entry, path: &Path, out: &mut Tree) {
         let bytes = match &entry.kind {
             EntryKind::File { content, .. } => self.content(content),
@@ -228,6 +229,7 @@ pub fn real_tree(root: &Path) -> Tree {
     tree
 }
 
+/// Deterministic pseudo-random bytes.
 pub fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(2).wrapping_add(0x9e37_79b9_7f4a_7c15);
     (0..len)
@@ -240,7 +242,7 @@ pub fn noise(seed: u64, len: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Many small files, a few large ones, deep and odd names.
+/// Creates a tree with many small files, a few large ones, nested directories and unusual names.
 pub fn make_tree(root: &Path) {
     for dir in 0..20 {
         let dir_path = root.join(format!("dir-{dir}/sub"));

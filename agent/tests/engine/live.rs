@@ -1,4 +1,4 @@
-//! Files that change under the reader, and places that are no longer what they were.
+//! Tests files that change while they are read, and directories that are replaced during a backup.
 
 use crate::host::{Host, Memory, noise, spec};
 use bytes::Bytes;
@@ -42,11 +42,14 @@ fn holes_of_live_files_are_read() {
     };
     let cluster = ClusterRules::new(PgVersion::V15, Place::DataDirectory, "data".into(), 131_072, None);
     assert_eq!(run(Rules::Cluster(cluster)), 5 * MIB);
-    let quiet = run(Rules::Ignore(Excludes::default()));
-    assert!(quiet < 5 * MIB, "the file has holes here: {quiet}");
+    let ordinary_bytes_read = run(Rules::Ignore(Excludes::default()));
+    assert!(
+        ordinary_bytes_read < 5 * MIB,
+        "the file has holes here: {ordinary_bytes_read}"
+    );
 }
 
-/// Puts a file in the place of a directory once some of its files are stored.
+/// A `Remote` that replaces the directory `dir` with a file once some of its files have been read.
 struct Replacing {
     inner: Memory,
     dir: PathBuf,

@@ -1,5 +1,5 @@
-//! The engine on real directory trees, against a remote side that keeps packs in memory and checks
-//! them as a controller would.
+//! Tests the backup engine on real directory trees, against a `Remote` that keeps packs in memory and verifies them as
+//! a controller would.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,7 +10,7 @@
 #![allow(
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "tests and measurements tell what they saw"
+    reason = "tests and measurements print their results"
 )]
 
 mod deltas;

@@ -1,4 +1,4 @@
-//! Extended attributes, hard links and flags go in, and are read again only where something changed.
+//! Tests that extended attributes, hard links and flags are stored, and are read again only for changed entries.
 
 use crate::host::{Host, spec};
 use holdfast_proto::v1::FilesSpec;
@@ -14,7 +14,7 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// All entries below the first root by their paths, and the root's own under the empty one.
+/// All entries of the first root, by path. The root itself has the empty path.
 fn entries(host: &Host) -> BTreeMap<String, Entry> {
     fn visit(host: &Host, path: &str, entry: &Entry, out: &mut BTreeMap<String, Entry>) {
         out.insert(path.to_owned(), entry.clone());
@@ -38,7 +38,7 @@ fn entries(host: &Host) -> BTreeMap<String, Entry> {
 fn xattrs(entry: &Entry) -> Vec<(String, Vec<u8>)> {
     let attributes = entry.attributes.as_deref().cloned().unwrap_or_default();
     let found = attributes.xattrs.iter();
-    // Labels of the host are none of the test's business.
+    // Ignore the host's SELinux labels.
     let ours = found.filter(|(name, _)| !name.starts_with(b"security.selinux"));
     ours.map(|(name, value)| (String::from_utf8(name.to_vec()).unwrap(), value.to_vec()))
         .collect()
@@ -120,10 +120,15 @@ fn names_of_one_file_are_known_as_such() {
     let (_, stats) = host.back_up(&spec(dir.path()));
     assert!(
         stats.snapshot().bytes_read <= (5 << 20) + 100,
-        "a large file is read by one name"
+        "a large hard-linked file is read only once"
     );
     let check = |found: &BTreeMap<String, Entry>| {
-        let link = |path: &str| found[path].attributes.as_ref().and_then(|more| more.hard_link);
+        let link = |path: &str| {
+            found[path]
+                .attributes
+                .as_ref()
+                .and_then(|attributes| attributes.hard_link)
+        };
         for (one, other) in [("a", "sub/b"), ("large", "sub/large"), ("link", "sub/link")] {
             assert_eq!(link(one).unwrap().names, 2);
             assert_eq!(link(one), link(other));
@@ -161,25 +166,25 @@ fn flags_are_known_where_the_file_system_has_them() {
     assert_eq!(entries(&host)["file"].attributes, flags.boxed());
 }
 
-/// Ten extended attributes of 60 000 bytes; `false` where the file system does not take so much.
+/// Sets ten extended attributes of 60 000 bytes each. Returns `false` if the file system refuses them.
 fn fill(path: &Path) -> bool {
     let value = vec![3; 60_000];
-    // Only those of root have no bound on tmpfs.
+    // On tmpfs, only root's `trusted` attributes have no size limit.
     let name = |n: usize| format!("{}.{n:04}", if is_root() { "trusted" } else { "user" });
     (0..10).all(|n| rustix::fs::setxattr(path, name(n), &value, XattrFlags::empty()).is_ok())
 }
 
 #[test]
 fn what_does_not_fit_is_reported_every_time() {
-    // Most file systems on disk keep a few KiB for each file at most.
-    let memory = Path::new("/dev/shm");
-    let Ok(dir) = tempfile::tempdir_in(memory) else {
+    // Use tmpfs, because most disk file systems allow only a few KiB of attributes per file.
+    let tmpfs = Path::new("/dev/shm");
+    let Ok(dir) = tempfile::tempdir_in(tmpfs) else {
         return;
     };
     let path = dir.path().join("file");
     fs::write(&path, b"x").unwrap();
     if !fill(&path) {
-        eprintln!("extended attributes do not grow so long here");
+        eprintln!("this file system does not support large extended attributes");
         return;
     }
     let mut host = Host::new();

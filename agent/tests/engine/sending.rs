@@ -1,4 +1,4 @@
-//! Packs leave while others are filled, only so many at a time, and a side that refuses them ends the run.
+//! Tests pack uploads: they overlap with packing, their concurrency is limited, and a refused pack fails the run.
 
 use crate::host::{Host, Memory, noise, spec};
 use bytes::Bytes;
@@ -10,9 +10,9 @@ use holdfast_core::{
 use parking_lot::{Condvar, Mutex};
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
-/// Packs of each run, about.
+/// Approximate number of packs per run.
 const PACKS: usize = 6;
-/// Only ends a test that would hang.
+/// Only prevents a failing test from hanging.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn fill(dir: &Path) {
@@ -22,11 +22,11 @@ fn fill(dir: &Path) {
     }
 }
 
-/// Counts what is under way; the first pack waits for as many as may be.
+/// A `Remote` that counts concurrent uploads. The first uploads block until the concurrency limit is reached.
 #[derive(Default)]
 struct Counting {
     inner: Memory,
-    /// Under way now, and the most that ever were.
+    /// The current and the peak number of concurrent uploads.
     counts: Mutex<(usize, usize)>,
     changed: Condvar,
 }
@@ -72,7 +72,7 @@ fn as_many_packs_are_under_way_as_may_be_and_no_more() {
     assert_eq!(*remote.counts.lock(), (0, UPLOADS_IN_FLIGHT));
 }
 
-/// Refuses every pack after the first ones.
+/// A `Remote` that accepts `remaining` packs and refuses the rest.
 struct Refusing {
     inner: Memory,
     left: Mutex<usize>,
@@ -88,16 +88,16 @@ impl Remote for Refusing {
     }
 
     fn upload(&self, pack: PackId, bytes: Bytes) -> Result<()> {
-        let mut left = self.left.lock();
-        *left = left
+        let mut remaining = self.left.lock();
+        *remaining = remaining
             .checked_sub(1)
             .ok_or_else(|| AgentError::Invalid("no more packs".into()))?;
-        drop(left);
+        drop(remaining);
         self.inner.upload(pack, bytes)
     }
 }
 
-/// A remote side that dies where it is told to.
+/// A `Remote` that panics in `upload` if `in_upload` is set, and otherwise in `known`.
 struct Dying {
     inner: Memory,
     in_upload: bool,
@@ -105,7 +105,7 @@ struct Dying {
 
 impl Remote for Dying {
     fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>> {
-        assert!(self.in_upload, "planted");
+        assert!(self.in_upload, "injected panic");
         self.inner.known(ids)
     }
 
@@ -114,7 +114,7 @@ impl Remote for Dying {
     }
 
     fn upload(&self, _: PackId, _: Bytes) -> Result<()> {
-        panic!("planted")
+        panic!("injected panic")
     }
 }
 
@@ -147,12 +147,12 @@ fn a_thread_that_panics_ends_the_run() {
 fn a_refused_pack_ends_the_run_with_its_reason() {
     let dir = tempfile::tempdir().unwrap();
     fill(dir.path());
-    // Also the last pack, which leaves when all workers are done.
-    for taken in [0, 2, PACKS - 1] {
+    // Includes the last pack, which is uploaded after all workers have finished.
+    for accepted in [0, 2, PACKS - 1] {
         let host = Host::new();
         let remote = Arc::new(Refusing {
             inner: Memory::default(),
-            left: Mutex::new(taken),
+            left: Mutex::new(accepted),
         });
         let outcome = engine::run(
             host.settings(&spec(dir.path())),

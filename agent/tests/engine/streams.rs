@@ -1,4 +1,4 @@
-//! Stream input: content, deltas and read errors.
+//! Tests stream input: content, deltas and read errors.
 
 use crate::host::{Host, noise};
 use holdfast_agent::{

@@ -1,4 +1,4 @@
-//! Trees go in whole, and again only as far as they changed.
+//! Tests that a directory tree is stored completely, and that later runs store only the changes.
 
 use crate::host::{Host, make_tree, noise, real_tree, spec};
 use holdfast_agent::{engine, selection::Selection};
@@ -92,9 +92,12 @@ fn rules_leave_out_what_they_name_and_own_state_is_never_read() {
         || path.starts_with("store/packs")));
     assert!(tree.contains_key(Path::new("dir-2/sub/f1")));
 
-    // What the snapshot lacks on purpose, it says.
+    // The snapshot records what it omits on purpose.
     let top = &outcome.trees[0].entry;
-    let recorded = top.attributes.as_ref().and_then(|more| more.excludes.as_deref());
+    let recorded = top
+        .attributes
+        .as_ref()
+        .and_then(|attributes| attributes.excludes.as_deref());
     assert_eq!(recorded, Some(&["large".to_owned(), "/dir-1*/".to_owned()][..]));
     let left_out = |host: &Host, outcome: &engine::Outcome| {
         let EntryKind::Dir { node, .. } = outcome.trees[0].entry.kind else {
@@ -107,7 +110,7 @@ fn rules_leave_out_what_they_name_and_own_state_is_never_read() {
     assert_eq!(left_out(&host, &outcome), [(b"store".to_vec(), LeftOut::Own)]);
     assert!(outcome.unused_excludes.is_empty());
 
-    // It is no store any more: nothing of the mark stays, and the pattern for nothing is known.
+    // The directory is no longer a store, so its mark is dropped. A pattern that matches nothing is reported.
     fs::remove_file(dir.path().join("store/holdfast-store.toml")).unwrap();
     let (outcome, _) = host.back_up(&FilesSpec {
         exclude: vec!["nothing".into()],
@@ -133,7 +136,7 @@ fn a_missing_root_is_reported_and_the_others_are_saved() {
     assert_eq!((stats.snapshot().unreadable, outcome.left_out), (1, 1));
     assert!(
         outcome.unused_excludes.is_empty(),
-        "it may be meant for what is missing"
+        "the pattern may be meant for the missing root"
     );
 
     both.roots = vec![missing.clone(), format!("{missing}-2")];

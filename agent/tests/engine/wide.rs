@@ -1,4 +1,5 @@
-//! Directories of many sections: the same snapshot as in one, in bounded memory, whatever happens meanwhile.
+//! Tests directories that are processed in many sections. The snapshot must equal that of a single section and memory
+//! use must stay bounded, even if the directory changes during the backup.
 
 use crate::host::{Host, Memory, real_tree, spec};
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use std::{collections::BTreeSet, fs, os::unix::fs::symlink, path::Path, sync::Arc};
 
-/// Sections of few names, and hardly any memory for names.
+/// Small sections, and almost no memory for names.
 const NARROW: Width = Width {
     section: 3,
     names_held: 100,
@@ -25,23 +26,23 @@ fn narrow() -> Host {
     host
 }
 
-/// One thing under a name; what was there before goes.
-fn put(dir: &Path, name: u16, what: u8) {
+/// Replaces the entry `name` with nothing, a symlink, a directory or a file, depending on `kind`.
+fn put(dir: &Path, name: u16, kind: u8) {
     let path = dir.join(format!("n{name}"));
     if path.is_dir() && !path.is_symlink() {
         fs::remove_dir_all(&path).unwrap();
     } else if path.symlink_metadata().is_ok() {
         fs::remove_file(&path).unwrap();
     }
-    match what % 6 {
+    match kind % 6 {
         0 => {}
         1 => symlink("elsewhere", &path).unwrap(),
         2 => {
             fs::create_dir(&path).unwrap();
-            (0..what / 6).for_each(|n| put(&path, n.into(), n));
+            (0..kind / 6).for_each(|n| put(&path, n.into(), n));
         }
-        3 => fs::write(&path, vec![what; 200_000]).unwrap(),
-        _ => fs::write(&path, [what; 9]).unwrap(),
+        3 => fs::write(&path, vec![kind; 200_000]).unwrap(),
+        _ => fs::write(&path, [kind; 9]).unwrap(),
     }
 }
 
@@ -88,7 +89,7 @@ fn names_that_change_come_and_go_around_borders_are_seen() {
     let (again, stats) = host.back_up(&spec(dir.path()));
     assert_eq!(again.trees, first.trees);
     assert_eq!(stats.snapshot().files_unchanged, 3000);
-    // The last and first of sections, and whole sections.
+    // Remove the first and last names of sections, and whole sections.
     for n in [0, 9, 10, 19, 20, 2999].into_iter().chain(500..520) {
         fs::remove_file(path(n)).unwrap();
     }
@@ -133,7 +134,7 @@ fn many_subdirectories_links_and_roots_go_through_sections() {
             fs::create_dir_all(sub.join(format!("s{m}/deep"))).unwrap();
             fs::write(sub.join(format!("s{m}/deep/f")), [n; 5]).unwrap();
         }
-        // A large file whose names wait for each other across sections.
+        // A large file whose hard links are in different sections, which must wait for each other.
         let linked = dir.path().join("linked");
         if n == 0 {
             fs::write(&linked, crate::host::noise(5, 3 << 20)).unwrap();
@@ -152,7 +153,7 @@ fn many_subdirectories_links_and_roots_go_through_sections() {
     assert_eq!(stats.snapshot().bytes_read, 0);
 }
 
-/// A remote side during whose first query something happens.
+/// A `Remote` that runs `event` during its first `known` query.
 struct Meanwhile {
     inner: Arc<Memory>,
     event: Mutex<Option<Box<dyn FnOnce() + Send>>>,
@@ -175,7 +176,7 @@ impl Remote for Meanwhile {
     }
 }
 
-/// Backs `root` up with one worker, while `event` happens after some of it was read.
+/// Backs up `root` with one worker, and runs `event` after part of it has been read.
 fn back_up_while(
     host: &Host,
     root: &Path,
@@ -203,11 +204,11 @@ fn back_up_while(
     (outcome, stats)
 }
 
-fn names(host: &Host, outcome: &engine::Outcome, below: Option<&str>) -> BTreeSet<String> {
+fn names(host: &Host, outcome: &engine::Outcome, subdir: Option<&str>) -> BTreeSet<String> {
     let mut node = outcome.trees[0].entry.kind.clone();
-    if let (Some(below), EntryKind::Dir { node: top, .. }) = (below, &node) {
+    if let (Some(subdir), EntryKind::Dir { node: top, .. }) = (subdir, &node) {
         let entries = host.entries(*top);
-        let entry = entries.iter().find(|entry| entry.name == below.as_bytes());
+        let entry = entries.iter().find(|entry| entry.name == subdir.as_bytes());
         node = entry.unwrap().kind.clone();
     }
     let EntryKind::Dir { node, .. } = node else {
@@ -229,17 +230,17 @@ fn a_directory_that_is_replaced_meanwhile_is_what_was_found_of_both() {
         fs::create_dir_all(&parent).unwrap();
         range.for_each(|n: u32| fs::write(parent.join(format!("f{n:03}")), n.to_le_bytes()).unwrap());
     }
-    let (wide, other, away) = (
+    let (wide, other, moved_to) = (
         root.join("wide"),
         dir.path().join("other"),
         dir.path().join("away"),
     );
     let host = narrow();
     let (outcome, stats) = back_up_while(&host, &root, NARROW, move || {
-        rename(&wide, away).unwrap();
+        rename(&wide, moved_to).unwrap();
         rename(other, wide).unwrap();
     });
-    // Whatever was listed and is there by that name when its turn comes; nothing twice, and no other failure.
+    // The snapshot has every listed name that still exists when it is read, with no duplicates and no other failures.
     let found = names(&host, &outcome, Some("wide"));
     assert!(!found.contains("f049") && found.contains("f099"), "{found:?}");
     let counts = stats.snapshot();
@@ -255,19 +256,22 @@ fn a_directory_that_goes_away_meanwhile_has_vanished() {
     fs::create_dir_all(root.join("wide")).unwrap();
     (0..100_u32).for_each(|n| fs::write(root.join(format!("wide/f{n:03}")), n.to_le_bytes()).unwrap());
     let host = Host::new();
-    let (wide, away) = (root.join("wide"), dir.path().join("away"));
+    let (wide, moved_to) = (root.join("wide"), dir.path().join("away"));
     let width = Width {
         section: 3,
         ..Width::default()
     };
-    let (outcome, stats) = back_up_while(&host, &root, width, move || rename(&wide, away).unwrap());
+    let (outcome, stats) = back_up_while(&host, &root, width, move || rename(&wide, moved_to).unwrap());
     let kept = names(&host, &outcome, Some("wide")).len() as u64;
     let counts = stats.snapshot();
     assert!(kept < 100 && counts.unreadable == 0);
     assert_eq!(counts.files_vanished + kept, 100);
 }
 
-#[expect(clippy::disallowed_methods, reason = "a source's owner syncs nothing")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "simulates a user's rename, which needs no fsync"
+)]
 fn rename(from: impl AsRef<std::path::Path>, to: impl AsRef<std::path::Path>) -> std::io::Result<()> {
     fs::rename(from, to)
 }

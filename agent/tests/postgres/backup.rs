@@ -1,4 +1,4 @@
-//! Backups of a server with the engine, and what they brought.
+//! Test fixture that backs up a PostgreSQL server with the engine and inspects the results.
 
 use crate::{
     host::{Host, Tree},
@@ -23,11 +23,11 @@ use std::{
     },
 };
 
-/// One host that takes backups of one server, each based on the last.
+/// A host that backs up one server. Each backup is based on the previous one.
 pub struct Backups {
     pub host: Host,
     pub cancel: Arc<AtomicBool>,
-    /// Bytes that the data alone added to the store, each time.
+    /// Bytes that the data pass of each backup added to the store.
     pub grown: Mutex<Vec<usize>>,
     pub allow: Vec<PathBuf>,
     pub connection: String,
@@ -71,12 +71,12 @@ impl Backups {
         }
     }
 
-    /// A backup, on a runtime of its own.
+    /// Runs a backup on a new runtime.
     pub fn try_take(&self) -> Result<Taken> {
         runtime().block_on(take(&self.order(), self))
     }
 
-    /// A backup that works out, which the next one is based on.
+    /// Runs a backup that must succeed, and makes it the parent of the next one.
     pub fn take(&mut self) -> (Outcome, Arc<Stats>) {
         let taken = self.try_take().unwrap();
         self.host.parent = taken.outcome.trees.clone();
@@ -84,7 +84,7 @@ impl Backups {
         (taken.outcome, stats)
     }
 
-    /// What is stored below a tree's own directory.
+    /// The stored content of the snapshot's tree at `path`.
     pub fn tree(&self, outcome: &Outcome, path: &str) -> Tree {
         let mut tree = Tree::new();
         let found = outcome.trees.iter().find(|tree| tree.path == path.as_bytes());
@@ -92,7 +92,7 @@ impl Backups {
         tree
     }
 
-    /// `backup.json` of a backup.
+    /// Parses the backup's `backup.json`.
     pub fn manifest(&self, outcome: &Outcome) -> serde_json::Value {
         let tree = self.tree(outcome, "/postgresql/backup");
         serde_json::from_slice(&tree[Path::new("backup.json")].2).unwrap()
@@ -107,7 +107,7 @@ impl Backups {
         fs::write(data.join("backup_label"), &staged[Path::new("backup_label")].2).unwrap();
     }
 
-    /// Writes a tree's directories and files; links are left to the caller.
+    /// Writes a tree's directories and files to `to`. Symlinks are left to the caller.
     pub fn write(&self, outcome: &Outcome, tree: &str, to: &Path) {
         let root = root(outcome, tree);
         self.write_dir(&root.entry, to);
@@ -179,7 +179,7 @@ pub fn runtime() -> tokio::runtime::Runtime {
         .unwrap()
 }
 
-/// Asks for a stop, as the controllers do.
+/// Cancels the backup, as the controllers would.
 pub fn stop(cancel: &AtomicBool) {
     cancel.store(true, Ordering::Relaxed);
 }

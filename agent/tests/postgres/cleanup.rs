@@ -1,4 +1,4 @@
-//! However a backup ends, nothing of it stays on the server or on the host.
+//! Tests that a cancelled or failed backup leaves nothing behind on the server or the host.
 
 use crate::{
     backup::{Backups, runtime, stop},
@@ -13,16 +13,17 @@ use holdfast_agent::{
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::time::{Duration, Instant};
 
-/// Longest wait for what must come at once.
+/// Maximum wait for a condition that should hold immediately.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
+pub fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < deadline, "{what}");
+        assert!(Instant::now() < deadline, "{description}");
     }
 }
 
+/// Whether the server has no replication slot and no Holdfast session left.
 pub fn is_untouched(server: &Server) -> bool {
     server.sql(
         "SELECT (SELECT count(*) FROM pg_replication_slots) + \
@@ -30,7 +31,7 @@ pub fn is_untouched(server: &Server) -> bool {
     ) == "0"
 }
 
-/// A pass during which something happens to the backup.
+/// Wraps `Backups` and calls the closure before each pass.
 pub struct Meanwhile<'b, F>(pub &'b Backups, pub F);
 
 impl<F: Fn() + Sync> Passes for Meanwhile<'_, F> {
@@ -53,10 +54,10 @@ fn a_cancelled_backup_leaves_no_slot() {
         stop(&backups.cancel);
     });
     let Err(error) = runtime().block_on(take(&backups.order(), &passes)) else {
-        panic!("it was cancelled")
+        panic!("the cancelled backup succeeded")
     };
     assert_eq!(error.kind(), ErrorKind::Interrupted, "{error}");
-    wait_until("the server is as before", || is_untouched(&server));
+    wait_until("the slot and session are released", || is_untouched(&server));
     assert!(server.log().contains("aborting backup"), "{}", server.log());
 }
 
@@ -65,12 +66,12 @@ fn a_backup_that_waits_for_a_checkpoint_stops_at_once() {
     let server = Server::with(&[], "checkpoint_timeout = 1d\nmax_wal_size = 1GB");
     server.sql("CREATE TABLE t AS SELECT generate_series(1, 300000) AS n");
     let backups = Backups::of(&server);
-    let mut order = backups.order();
-    order.fast_checkpoint = false;
+    let mut request = backups.order();
+    request.fast_checkpoint = false;
     let runtime = runtime();
     let result = std::thread::scope(|scope| {
-        let running = scope.spawn(|| runtime.block_on(take(&order, &backups)).map(drop));
-        wait_until("it waits for the checkpoint", || {
+        let running = scope.spawn(|| runtime.block_on(take(&request, &backups)).map(drop));
+        wait_until("the backup waits for the checkpoint", || {
             let waits = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'holdfast' AND wait_event LIKE 'Checkpoint%'";
             server.sql(waits) == "1"
         });
@@ -78,7 +79,7 @@ fn a_backup_that_waits_for_a_checkpoint_stops_at_once() {
         running.join().unwrap()
     });
     assert!(matches!(result, Err(AgentError::Interrupted(_))), "{result:?}");
-    wait_until("the server is as before", || is_untouched(&server));
+    wait_until("the slot and session are released", || is_untouched(&server));
 }
 
 #[test]
@@ -91,8 +92,8 @@ fn a_server_that_goes_away_ends_the_backup() {
         );
     });
     let Err(error) = runtime().block_on(take(&backups.order(), &passes)) else {
-        panic!("the session was ended")
+        panic!("the backup succeeded although its session was terminated")
     };
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    wait_until("the server is as before", || is_untouched(&server));
+    wait_until("the slot and session are released", || is_untouched(&server));
 }

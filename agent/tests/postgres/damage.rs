@@ -1,4 +1,4 @@
-//! Damaged pages are told from those that are being written.
+//! Tests that damaged pages are distinguished from pages that are being written.
 
 use crate::{backup::Backups, server::Server};
 use std::{fs::File, os::unix::fs::FileExt as _, path::Path};
@@ -18,7 +18,7 @@ fn flipped_bytes_are_reported_with_file_and_block_until_they_are_mended() {
     server.sql("CREATE TABLE t AS SELECT n, md5(n::text) AS text FROM generate_series(1, 50000) AS n");
     server.sql("CREATE TABLE small AS SELECT generate_series(1, 1000) AS n");
     let (large, small) = (server.file_of("t"), server.file_of("small"));
-    let named = |path: &Path| format!("data/{}", path.strip_prefix(server.data()).unwrap().display());
+    let backup_path = |path: &Path| format!("data/{}", path.strip_prefix(server.data()).unwrap().display());
     flip(&large, 300 * PAGE + 5000);
     flip(&small, PAGE + 8000);
     let mut backups = Backups::of(&server);
@@ -36,7 +36,7 @@ fn flipped_bytes_are_reported_with_file_and_block_until_they_are_mended() {
             })
             .collect();
         problems.sort();
-        let mut expected = [(named(&large), 300_u32), (named(&small), 1)];
+        let mut expected = [(backup_path(&large), 300_u32), (backup_path(&small), 1)];
         expected.sort();
         for ((path, reason), (file, block)) in problems.iter().zip(&expected) {
             assert_eq!(*path, format!("/postgresql/{file}"));
@@ -70,7 +70,7 @@ fn a_page_that_claims_a_change_of_the_future_is_damaged() {
     let server = Server::new();
     server.sql("CREATE TABLE t AS SELECT generate_series(1, 1000) AS n");
     let path = server.file_of("t");
-    // The upper half of its position.
+    // Corrupt the upper half of the page's LSN.
     flip(&path, 2 * PAGE + 1);
     let mut backups = Backups::of(&server);
     let (outcome, stats) = backups.take();

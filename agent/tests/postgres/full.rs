@@ -1,4 +1,4 @@
-//! What is in a backup is what `pg_basebackup` would have taken, and it becomes a server again.
+//! Tests that a backup has the same files as one by `pg_basebackup`, and restores to a working server.
 
 use crate::{
     backup::Backups,
@@ -12,7 +12,7 @@ use std::{
     process::Stdio,
 };
 
-/// Names below a directory; `pg_wal` is not looked into.
+/// Collects the paths below `dir` recursively, except for the content of `pg_wal`.
 fn names_below(dir: &Path, below: &Path, out: &mut BTreeSet<PathBuf>) {
     for entry in fs::read_dir(dir.join(below)).unwrap() {
         let entry = entry.unwrap();
@@ -45,7 +45,7 @@ fn a_backup_under_writes_becomes_a_consistent_server() {
         assert_eq!(
             (counts.unreadable, counts.files_changing),
             (0, 0),
-            "changes are nothing special"
+            "concurrent changes are not reported"
         );
         let restored = Server::of(|data| backups.restore(&outcome, data));
         restored.configure("hot_standby = on");
@@ -60,7 +60,10 @@ fn a_backup_under_writes_becomes_a_consistent_server() {
             .arg("--check")
             .arg("-D")
             .arg(restored.data()));
-        assert!(writer.try_wait().unwrap().is_none(), "it wrote all the time");
+        assert!(
+            writer.try_wait().unwrap().is_none(),
+            "pgbench must still be running"
+        );
     }
     writer.kill().unwrap();
     writer.wait().unwrap();
@@ -80,7 +83,7 @@ fn the_files_are_those_of_pg_basebackup() {
          CREATE UNLOGGED TABLE quick AS SELECT generate_series(1, 5000) AS n; \
          CREATE INDEX ON quick (n)",
     );
-    let quick = server.sql("SELECT pg_relation_filepath('quick')");
+    let unlogged = server.sql("SELECT pg_relation_filepath('quick')");
     // A session that keeps temporary files while the backup runs.
     let mut session = program("psql")
         .args(server.reach())
@@ -111,23 +114,29 @@ fn the_files_are_those_of_pg_basebackup() {
     session.kill().unwrap();
     session.wait().unwrap();
 
-    let (mut theirs, mut their_tablespace) = (BTreeSet::new(), BTreeSet::new());
-    names_below(&base, Path::new(""), &mut theirs);
-    names_below(&mapped, Path::new(""), &mut their_tablespace);
+    let (mut basebackup_paths, mut basebackup_tablespace) = (BTreeSet::new(), BTreeSet::new());
+    names_below(&base, Path::new(""), &mut basebackup_paths);
+    names_below(&mapped, Path::new(""), &mut basebackup_tablespace);
     for path in ["backup_label", "global/pg_control"] {
-        assert!(theirs.remove(Path::new(path)), "{path}");
+        assert!(basebackup_paths.remove(Path::new(path)), "{path}");
     }
     let names = |tree: &str| -> BTreeSet<PathBuf> {
         let tree = backups.tree(&outcome, tree).into_keys();
         tree.filter(|path| !path.as_os_str().is_empty()).collect()
     };
-    let ours = names("/postgresql/data");
-    assert_eq!(ours, theirs);
-    assert!(!ours.contains(Path::new(&quick)) && ours.contains(Path::new(&format!("{quick}_init"))));
-    let oid = server.sql("SELECT oid FROM pg_tablespace WHERE spcname = 'other'");
-    assert_eq!(names(&format!("/postgresql/tablespaces/{oid}")), their_tablespace);
+    let backup_paths = names("/postgresql/data");
+    assert_eq!(backup_paths, basebackup_paths);
     assert!(
-        their_tablespace.len() >= 3,
+        !backup_paths.contains(Path::new(&unlogged))
+            && backup_paths.contains(Path::new(&format!("{unlogged}_init")))
+    );
+    let oid = server.sql("SELECT oid FROM pg_tablespace WHERE spcname = 'other'");
+    assert_eq!(
+        names(&format!("/postgresql/tablespaces/{oid}")),
+        basebackup_tablespace
+    );
+    assert!(
+        basebackup_tablespace.len() >= 3,
         "a directory of the version, of the database, and a table"
     );
 
@@ -161,7 +170,10 @@ fn a_link_in_the_place_of_pg_wal_is_followed_for_wal_and_kept_as_a_directory() {
     let server = Server::new();
     server.stop("fast");
     let (inside, outside) = (server.data().join("pg_wal"), server.dir().join("wal"));
-    #[expect(clippy::disallowed_methods, reason = "a server's owner syncs nothing")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "simulates a user's rename, which needs no fsync"
+    )]
     fs::rename(&inside, &outside).unwrap();
     std::os::unix::fs::symlink(&outside, &inside).unwrap();
     server.start();

@@ -1,4 +1,4 @@
-//! A second backup costs what changed.
+//! Tests that a second backup stores little more than the changes.
 
 use crate::{backup::Backups, server::Server};
 use holdfast_agent::engine::Outcome;
@@ -12,7 +12,7 @@ use std::{
 
 const PAGE: usize = 8192;
 
-/// The entry of a file of the data directory.
+/// Returns the snapshot's entry for a file in the data directory.
 fn entry(server: &Server, backups: &Backups, outcome: &Outcome, file: &Path) -> Entry {
     let tree = outcome.trees.iter().find(|tree| tree.path == b"/postgresql/data");
     let mut entry = tree.unwrap().entry.clone();
@@ -45,11 +45,11 @@ fn scattered_updates_cost_about_their_pages() {
     ));
     let (outcome, stats) = backups.take();
     assert_eq!(stats.snapshot().unreadable, 0);
-    let grown = backups.grown.lock().unwrap().clone();
-    // The heap's pages, some of the index and of the catalogs, and nodes.
+    let growth = backups.grown.lock().unwrap().clone();
+    // Allow for the heap pages, some index and system catalog pages, and tree nodes.
     assert!(
-        grown[1] < 4 * pages * PAGE && grown[1] * 4 < grown[0],
-        "{grown:?}"
+        growth[1] < 4 * pages * PAGE && growth[1] * 4 < growth[0],
+        "{growth:?}"
     );
     let restored = Server::of(|data| backups.restore(&outcome, data));
     restored.start();
@@ -79,30 +79,34 @@ fn what_changes_while_it_is_read_is_no_news_and_is_read_again_next_time() {
     server.sql("CREATE TABLE large AS SELECT generate_series(1, 20000) AS n");
     let paths = [server.file_of("small"), server.file_of("large")];
     let mut backups = Backups::of(&server);
-    let is_over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     let (outcome, stats) = std::thread::scope(|scope| {
         scope.spawn(|| {
             let files = paths
                 .each_ref()
                 .map(|path| File::options().write(true).read(true).open(path).unwrap());
             let mut byte = [0];
-            while !is_over.load(Ordering::Relaxed) {
+            while !is_done.load(Ordering::Relaxed) {
                 for file in &files {
                     file.read_exact_at(&mut byte, 0).unwrap();
                     file.write_all_at(&byte, 0).unwrap();
                 }
             }
         });
-        let taken = backups.take();
-        is_over.store(true, Ordering::Relaxed);
-        taken
+        let result = backups.take();
+        is_done.store(true, Ordering::Relaxed);
+        result
     });
     let counts = stats.snapshot();
     assert_eq!((counts.files_changing, counts.unreadable), (0, 0));
     for path in &paths {
         let entry = entry(&server, &backups, &outcome, path);
         assert!(!entry.changed_while_read);
-        assert_eq!(entry.ctime, Timestamp::default(), "nothing is as old as that");
+        assert_eq!(
+            entry.ctime,
+            Timestamp::default(),
+            "a zero ctime forces the next backup to read the file"
+        );
     }
     let (_, stats) = backups.take();
     let len: u64 = paths.iter().map(|path| fs::metadata(path).unwrap().len()).sum();

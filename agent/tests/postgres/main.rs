@@ -1,5 +1,5 @@
-//! Backups of real PostgreSQL servers, against a remote side that keeps packs in memory. Needs PostgreSQL 15 in
-//! `/usr/lib/postgresql`; as root, the servers run as the user `postgres`.
+//! Tests backups of real PostgreSQL servers, against a `Remote` that keeps packs in memory. Needs PostgreSQL 15 in
+//! `/usr/lib/postgresql`. If the tests run as root, the servers run as the user `postgres`.
 
 #![allow(
     clippy::unwrap_used,

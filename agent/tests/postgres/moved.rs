@@ -1,4 +1,4 @@
-//! Parts of a cluster that were moved elsewhere, with a link in their place.
+//! Tests clusters in which parts of the data directory were moved elsewhere and replaced by symlinks.
 
 use crate::{backup::Backups, server::Server};
 use std::{
@@ -7,12 +7,15 @@ use std::{
     path::Path,
 };
 
-/// Moves what is there out of the data directory, and leaves a link.
+/// Moves `path` out of the data directory and leaves a symlink in its place.
 fn move_out(server: &Server, path: &Path) {
     let outside = server.dir().join("outside");
     fs::create_dir_all(&outside).unwrap();
     let to = outside.join(path.file_name().unwrap());
-    #[expect(clippy::disallowed_methods, reason = "a server's owner syncs nothing")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "simulates a user's rename, which needs no fsync"
+    )]
     fs::rename(path, &to).unwrap();
     symlink(&to, path).unwrap();
 }
@@ -29,23 +32,23 @@ fn what_is_behind_links_is_told_to_be_missing_and_counted_beside_damaged_pages()
     let database = server.data().join("base").join(oid);
     let parts = [database, large, server.data().join("pg_xact")];
     parts.iter().for_each(|part| move_out(&server, part));
-    // Links that owners of servers make, and may.
+    // A symlinked configuration file is common and allowed.
     move_out(&server, &server.data().join("pg_hba.conf"));
     server.own(server.dir());
     let file = File::options().write(true).open(damaged).unwrap();
     file.write_all_at(&[0x55; 100], 8000).unwrap();
     server.start();
 
-    let mut named: Vec<String> = parts
+    let mut expected: Vec<String> = parts
         .iter()
         .map(|part| {
-            let below = part.strip_prefix(server.data()).unwrap();
-            format!("/postgresql/data/{}", below.display())
+            let relative = part.strip_prefix(server.data()).unwrap();
+            format!("/postgresql/data/{}", relative.display())
         })
         .collect();
-    named.sort();
+    expected.sort();
     let mut backups = Backups::of(&server);
-    // The second backup finds the links as the first one did.
+    // The second backup must report the same symlinks as the first.
     for round in 0..2 {
         let (outcome, stats) = backups.take();
         let links = outcome
@@ -56,7 +59,7 @@ fn what_is_behind_links_is_told_to_be_missing_and_counted_beside_damaged_pages()
             .map(|problem| String::from_utf8(problem.path.to_vec()).unwrap())
             .collect();
         links.sort();
-        assert_eq!(links, named, "round {round}: {:?}", outcome.problems);
+        assert_eq!(links, expected, "round {round}: {:?}", outcome.problems);
         assert_eq!(stats.snapshot().unreadable, 4, "round {round}");
         let manifest = backups.manifest(&outcome);
         assert_eq!(

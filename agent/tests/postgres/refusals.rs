@@ -1,4 +1,4 @@
-//! What is refused says why, and what helps.
+//! Tests that a refused backup reports the cause and the remedy.
 
 use crate::{backup::Backups, server::Server};
 use holdfast_agent::{
@@ -10,7 +10,7 @@ use std::fs;
 
 fn refusal(backups: &Backups) -> AgentError {
     match backups.try_take() {
-        Ok(_) => panic!("it was taken"),
+        Ok(_) => panic!("the backup succeeded"),
         Err(error) => error,
     }
 }

@@ -1,4 +1,4 @@
-//! A PostgreSQL server of its own, below a temporary directory, reached by its socket.
+//! Test fixture: a private PostgreSQL server in a temporary directory, reached through its Unix socket.
 
 use std::{
     fs,
@@ -21,12 +21,12 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// A running one with small WAL segments, whose pages carry checksums.
+    /// Starts a server with small WAL segments and data checksums.
     pub fn new() -> Self {
         Self::with(&["--data-checksums"], "")
     }
 
-    /// The same with these arguments for `initdb` and these lines of configuration.
+    /// Starts a server with small WAL segments, extra `initdb` arguments and extra configuration lines.
     pub fn with(arguments: &[&str], lines: &str) -> Self {
         let server = Self::made();
         let data = server.data.to_str().unwrap();
@@ -50,7 +50,7 @@ impl Server {
         server
     }
 
-    /// One whose data directory was put there by `fill`.
+    /// Creates a stopped server whose data directory is populated by `fill`.
     pub fn of(fill: impl FnOnce(&Path)) -> Self {
         let server = Self::made();
         fs::create_dir(&server.data).unwrap();
@@ -92,14 +92,14 @@ impl Server {
         server
     }
 
-    /// Gives a path to whoever servers run as.
+    /// Makes the user who runs the servers the owner of `path`, recursively.
     pub fn own(&self, path: &Path) {
         if is_root() {
             run(Command::new("chown").arg("-R").arg("postgres:").arg(path));
         }
     }
 
-    /// A directory beside the data that the server may write to.
+    /// Creates a directory next to the data directory that the server may write to.
     pub fn make_dir(&self, name: &str) -> PathBuf {
         let path = self.dir().join(name);
         fs::create_dir(&path).unwrap();
@@ -115,7 +115,7 @@ impl Server {
         &self.data
     }
 
-    /// Adds lines that hold from the next start on.
+    /// Appends configuration lines, which take effect at the next start.
     pub fn configure(&self, lines: &str) {
         let path = self.data.join("postgresql.conf");
         let before = fs::read_to_string(&path).unwrap();
@@ -127,7 +127,7 @@ impl Server {
         let (data, log) = (self.data.to_str().unwrap(), log.to_str().unwrap());
         let mut start = program("pg_ctl");
         start.args(["-D", data, "-l", log, "-w", "-s", "start"]);
-        // Its output would stay open as long as the server.
+        // The server would inherit the output streams and keep them open until it exits.
         start.stdout(Stdio::null()).stderr(Stdio::null());
         assert!(start.status().unwrap().success(), "{}", self.log());
     }
@@ -140,7 +140,7 @@ impl Server {
         let _ = stop.status();
     }
 
-    /// What `psql` prints of it, unaligned.
+    /// Runs SQL through `psql` and returns its unaligned output.
     pub fn sql(&self, text: &str) -> String {
         let mut psql = program("psql");
         psql.args(self.reach())
@@ -151,20 +151,20 @@ impl Server {
             .to_owned()
     }
 
-    /// Arguments by which clients reach it.
+    /// Connection arguments for client programs.
     pub fn reach(&self) -> [String; 4] {
         let dir = self.dir().to_str().unwrap().to_owned();
         ["-h".into(), dir, "-U".into(), "postgres".into()]
     }
 
-    /// The file of a relation, below the data directory.
+    /// Runs a checkpoint and returns the path of a relation's file in the data directory.
     pub fn file_of(&self, relation: &str) -> PathBuf {
         self.sql("CHECKPOINT");
         self.data
             .join(self.sql(&format!("SELECT pg_relation_filepath('{relation}')")))
     }
 
-    /// What the server wrote to its log.
+    /// The content of the server's log.
     pub fn log(&self) -> String {
         fs::read_to_string(self.dir().join("server.log")).unwrap_or_default()
     }
@@ -174,7 +174,7 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// A program of the server's, run as servers are.
+/// A command for a PostgreSQL program, run as the same user as the servers.
 pub fn program(name: &str) -> Command {
     let path = Path::new(BIN).join(name);
     assert!(
@@ -195,7 +195,7 @@ pub fn program(name: &str) -> Command {
 
 pub fn run(command: &mut Command) -> Output {
     let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {stderr}");
     output
 }

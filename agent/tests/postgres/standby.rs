@@ -1,4 +1,4 @@
-//! Backups of standbys.
+//! Tests backups of standby servers.
 
 use crate::{
     backup::{Backups, runtime},
@@ -15,7 +15,7 @@ use holdfast_core::{ErrorKind, HasKind as _};
 use std::{fs, path::Path, sync::atomic::Ordering, time::Duration};
 
 fn pair(lines: &str) -> (Server, Server) {
-    // What a standby did not get yet must outlast a checkpoint.
+    // WAL that the standby has not yet received must survive a checkpoint.
     let primary = Server::with(&["--data-checksums"], &format!("wal_keep_size = 1GB\n{lines}"));
     primary.sql("CREATE TABLE t AS SELECT n, md5(n::text) AS text FROM generate_series(1, 20000) AS n");
     let standby = Server::standby_of(&primary);
@@ -31,7 +31,7 @@ fn catch_up(primary: &Server, standby: &Server) {
 
 fn failure(result: Result<holdfast_agent::sources::postgres::Taken>) -> AgentError {
     match result {
-        Ok(_) => panic!("it was taken"),
+        Ok(_) => panic!("the backup succeeded"),
         Err(error) => error,
     }
 }
@@ -40,7 +40,7 @@ fn promote(standby: &Server) {
     assert_eq!(standby.sql("SELECT pg_promote()"), "t");
 }
 
-/// A server on what was restored; in recovery if it is told so.
+/// Creates a server from the backup. With `in_recovery`, the server starts in archive recovery.
 fn restored(backups: &Backups, outcome: &Outcome, in_recovery: bool) -> Server {
     Server::of(|data: &Path| {
         backups.restore(outcome, data);
@@ -57,7 +57,8 @@ fn restored(backups: &Backups, outcome: &Outcome, in_recovery: bool) -> Server {
 #[test]
 fn a_standby_that_is_written_to_comes_back_whole() {
     let (primary, standby) = pair("");
-    // Otherwise it begins with the checkpoint of the backup that the standby was made of, whose end is in the WAL.
+    // Without a new checkpoint, the backup would start at the checkpoint of the standby's own base backup, whose
+    // end-of-backup record is in the WAL.
     primary.sql("CREATE INDEX i ON t (text); CHECKPOINT");
     catch_up(&primary, &standby);
     let backups = Backups::of(&standby);
@@ -68,12 +69,12 @@ fn a_standby_that_is_written_to_comes_back_whole() {
         primary.sql("UPDATE t SET text = md5(text) WHERE n % 7 = 0");
         catch_up(&primary, &standby);
     });
-    let taken = runtime().block_on(take(&backups.order(), &passes)).unwrap();
-    let outcome = taken.outcome;
-    drop(taken.held);
+    let backup = runtime().block_on(take(&backups.order(), &passes)).unwrap();
+    let outcome = backup.outcome;
+    drop(backup.held);
     assert!(outcome.problems.is_empty(), "{:?}", outcome.problems);
-    wait_until("the standby is as before", || is_untouched(&standby));
-    // Who does not know of standbys' backups must not restore it.
+    wait_until("the slot and session are released", || is_untouched(&standby));
+    // Version 2 keeps programs that do not support standby backups from restoring this one.
     assert_eq!(backups.manifest(&outcome)["holdfast_postgres_backup"], 2);
     let label = &backups.tree(&outcome, "/postgresql/backup")[Path::new("backup_label")].2;
     assert!(String::from_utf8_lossy(label).contains("BACKUP FROM: standby"));
@@ -81,7 +82,7 @@ fn a_standby_that_is_written_to_comes_back_whole() {
     for in_recovery in [false, true] {
         let server = restored(&backups, &outcome, in_recovery);
         server.start();
-        wait_until("it takes writes", || {
+        wait_until("the server accepts writes", || {
             server.sql("SELECT pg_is_in_recovery()") == "f"
         });
         let rows = server.sql("SELECT count(*) FROM t WHERE n <= 20000");
@@ -106,7 +107,7 @@ fn a_standby_that_is_promoted_meanwhile_is_backed_up_on_its_new_timeline_next() 
         error.to_string().contains("promoted during the backup"),
         "{error}"
     );
-    wait_until("the server is as before", || is_untouched(&standby));
+    wait_until("the slot and session are released", || is_untouched(&standby));
     assert!(!backups.host.state.path().join("staging/0123_1").exists());
 
     let (outcome, _) = backups.take();
@@ -120,7 +121,7 @@ fn a_standby_that_is_promoted_meanwhile_is_backed_up_on_its_new_timeline_next() 
 #[test]
 fn a_standby_that_gets_no_wal_is_told_from_one_that_does() {
     let (primary, standby) = pair("");
-    // With no more rights than a backup needs.
+    // A role with only the privileges that a backup needs.
     primary.sql(
         "CREATE ROLE holdfast LOGIN REPLICATION;
          GRANT pg_read_all_settings TO holdfast;
@@ -134,16 +135,16 @@ fn a_standby_that_gets_no_wal_is_told_from_one_that_does() {
     assert_eq!(alone_at(), None);
     let segment = primary.sql("SELECT pg_walfile_name(pg_current_wal_flush_lsn())");
     primary.stop("immediate");
-    wait_until("it has lost its primary", || {
+    wait_until("the standby has lost its primary", || {
         standby.sql("SELECT count(*) FROM pg_stat_wal_receiver") == "0"
     });
     assert_eq!(alone_at().map(|at| at.to_string()), Some(segment));
-    // That was just now: what it has is as good as ever.
+    // The standby lost its primary only just now, so its data is still current.
     let (outcome, _) = backups.take();
     assert!(outcome.problems.is_empty(), "{:?}", outcome.problems);
 }
 
-/// A pass that goes on until somebody ends it.
+/// A pass that promotes the standby and then runs until it is cancelled.
 struct Endless<'b>(&'b Backups, &'b Server);
 
 impl Passes for Endless<'_> {
@@ -162,7 +163,7 @@ fn nothing_more_is_read_once_a_standby_is_promoted() {
     let backups = Backups::of(&standby);
     let error = failure(runtime().block_on(take(&backups.order(), &Endless(&backups, &standby))));
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
-    wait_until("the server is as before", || is_untouched(&standby));
+    wait_until("the slot and session are released", || is_untouched(&standby));
 }
 
 #[test]
@@ -172,5 +173,5 @@ fn pages_that_were_not_written_whole_by_the_primary_refuse_the_backup() {
     catch_up(&primary, &standby);
     let error = failure(Backups::of(&standby).try_take());
     assert!(error.to_string().contains("full_page_writes"), "{error}");
-    wait_until("the standby is as before", || is_untouched(&standby));
+    wait_until("the slot and session are released", || is_untouched(&standby));
 }

@@ -1,4 +1,5 @@
-//! Cuts a large file or a stream into pieces and distributes them to the workers.
+//! Splits a large file or a stream into pieces, which are runs of consecutive chunks, and distributes them to the
+//! workers.
 
 use super::{
     density::Probe,
@@ -15,12 +16,12 @@ use holdfast_core::limits::CHUNK_MAX;
 use holdfast_repo::{Segment, Strategy};
 use std::sync::{Arc, atomic::Ordering};
 
-/// Bytes of a window: two largest chunks, so that a cut always sees enough and what is left over
-/// needs to be moved but once for as much that is read.
+/// The size of the read window. With two maximum-size chunks, the chunker always sees enough data, and the remainder is
+/// moved at most once for the same amount of data read.
 const WINDOW: usize = 2 * CHUNK_MAX;
-/// Bytes of chunks that travel to another worker together, at least.
+/// Minimum bytes of chunks that are passed to another worker as one piece.
 const PIECE: usize = 1 << 20;
-/// How far around its expected place moved content is searched for.
+/// How far before and after its expected offset moved content is searched for.
 const SEARCH_AROUND: u64 = 1 << 20;
 
 /// One pass over a file or stream.
@@ -40,7 +41,7 @@ pub(super) struct Cutter<'c> {
 }
 
 impl Cutter<'_> {
-    /// Passes over a hole up to there.
+    /// Records a hole from the current offset up to `to`.
     pub fn hole(&mut self, to: u64) -> Result<()> {
         if to <= self.at {
             return Ok(());
@@ -52,9 +53,10 @@ impl Cutter<'_> {
         Ok(())
     }
 
-    /// Reads and cuts up to `end`. Returns whether the input ended.
+    /// Reads and chunks the input up to `end`. Returns whether the input ended.
     ///
-    /// `fill(at, bytes, wanted)` extends `bytes`, which starts at offset `at`, and returns the same.
+    /// `fill(offset, bytes, wanted)` extends `bytes`, which starts at `offset`, to `wanted` bytes. It also returns
+    /// whether the input ended.
     pub fn read_content_defined(
         &mut self,
         end: u64,
@@ -66,9 +68,9 @@ impl Cutter<'_> {
         loop {
             self.shared.check_cancelled()?;
             if !ended {
-                // Only as much as there is: most files are smaller than a window.
-                let left = usize::try_from(end - self.at).unwrap_or(WINDOW).min(WINDOW);
-                file_ended = fill(self.at, window, left)?;
+                // Read only up to `end`: most files are smaller than a window.
+                let remaining = usize::try_from(end - self.at).unwrap_or(WINDOW).min(WINDOW);
+                file_ended = fill(self.at, window, remaining)?;
                 ended = file_ended || self.at + window.len() as u64 >= end;
             }
             if window.is_empty() {
@@ -90,7 +92,7 @@ impl Cutter<'_> {
         }
     }
 
-    /// Gives a piece to whoever has time, or stores it here.
+    /// Queues a piece for another worker, or stores it on this thread if the queue is full.
     pub fn hand_out(&mut self, bytes: Vec<u8>, lens: Vec<u32>) -> Result<()> {
         let (start, len) = (self.at, bytes.len() as u64);
         let (from, to) = match self.strategy {
@@ -127,7 +129,8 @@ impl Cutter<'_> {
     }
 }
 
-/// Cuts chunks off the front of the window until they fill a piece or more bytes are needed.
+/// Cuts chunks from the front of the window until they fill a piece or more input is needed. Returns their lengths and
+/// the total.
 fn cut_piece(shared: &Shared, window: &[u8], ended: bool) -> (Vec<u32>, usize) {
     let (mut lens, mut used) = (Vec::new(), 0);
     while used < window.len() && used < PIECE {

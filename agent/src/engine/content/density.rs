@@ -8,7 +8,7 @@ use holdfast_policy::{DENSITY_PERCENT, Measures, Tally};
 use holdfast_postgres::RelationFile;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The part of a file that is examined.
+/// The number of bytes at the start of a file that are examined.
 const HEAD_LEN: usize = 1024;
 /// Fewer bytes than this cannot be distinguished from random ones.
 const HEAD_MIN: usize = 64;
@@ -38,11 +38,11 @@ const SIGNATURES: &[&[u8]] = &[
 /// How an input is examined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Method {
-    /// It is not user data.
+    /// Not examined, because it is not user data.
     Skip,
-    /// By its first bytes.
+    /// Examined by its first bytes.
     Head,
-    /// By compressing samples.
+    /// Examined by compressing samples.
     Samples,
 }
 
@@ -190,7 +190,8 @@ fn is_database(bytes: &[u8]) -> bool {
     bytes.starts_with(b"PGDMP") || bytes.starts_with(b"REDIS") || bytes.starts_with(b"VALKEY")
 }
 
-/// Two random bytes are equal once in 256 times, and two bytes of text about once in 15.
+/// Whether the first bytes look random, judged by the share of equal byte pairs. Two random bytes are equal once in 256
+/// times, and two bytes of text about once in 15.
 fn is_random(bytes: &[u8]) -> bool {
     let head = &bytes[..bytes.len().min(HEAD_LEN)];
     let (mut counts, mut equal_pairs) = ([0_u16; 256], 0);

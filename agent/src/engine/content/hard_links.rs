@@ -1,6 +1,6 @@
-//! Large files of several names: read by one of them, known by the others.
+//! Reads a large file with several hard links only once. The other links reuse the resulting entry.
 //!
-//! Small ones are read by each name, which costs less than remembering them.
+//! Small files are read once per link, which costs less than tracking them.
 
 use super::store_chunk::Sink;
 use crate::{
@@ -18,34 +18,36 @@ use parking_lot::Mutex;
 use rustix::fs::Stat;
 use std::{collections::HashMap, sync::Arc};
 
-/// Files that further names are expected of, at most: some MiB. Others are read by each name.
+/// Maximum number of files that are tracked until their other links are found, which takes a few MiB. Further files are
+/// read once per link.
 const FILES_MAX: usize = 8 * 1024;
 
-/// One file of the host.
+/// Identifies a file on this host by its device, link count and inode number.
 pub(super) type LinkKey = (HardLink, u64);
 
-/// What a name of a file is to do.
+/// The action for one link to a file.
 pub(super) enum Turn {
-    /// Read the file; and, if there is a key, say how that ended.
+    /// Read the file. If there is a key, report the result under it.
     Read(Option<LinkKey>),
-    /// Nothing: whoever reads the file fills its place too.
+    /// Do nothing: the worker that reads the file also fills this link's slot.
     Wait,
-    /// Take what is known.
+    /// Use this entry, which was read through another link.
     Known(Entry),
 }
 
-/// Large files of several names that were met.
+/// The large files with several hard links that the run has found.
 #[derive(Default)]
 pub(crate) struct LinkedFiles(Mutex<HashMap<LinkKey, File>>);
 
 struct File {
-    /// Names that have not been met.
+    /// The number of links that have not been found yet.
     left: u64,
     state: State,
 }
 
 enum State {
-    /// Bounded by the places of the sections that are open, which stay open until these are filled.
+    /// The file is being read, and these links wait for it. Their number is bounded by the slots of the open sections,
+    /// which stay open until the slots are filled.
     Reading(Vec<Waiting>),
     Read(Entry),
 }
@@ -58,56 +60,62 @@ struct Waiting {
 }
 
 impl LinkedFiles {
-    /// Asks for the place at an index of a section; `seen` is the entry as `stat` gives it.
+    /// Returns the action for the link at `index` of a section. `observed` is its entry according to `stat`.
     pub fn turn(
         &self,
         shared: &Shared,
         stat: &Stat,
         section: &Arc<Section>,
         index: u32,
-        seen: Entry,
+        observed: Entry,
     ) -> Turn {
         let Some(link) = hard_link(shared, stat).filter(|_| !section.directory.is_top()) else {
             return Turn::Read(None);
         };
-        let key = (link, seen.inode);
+        let key = (link, observed.inode);
         let mut files = self.0.lock();
         let Some(file) = files.get_mut(&key) else {
             if files.len() >= FILES_MAX {
                 return Turn::Read(None);
             }
-            let left = link.names - 1;
+            let remaining_links = link.names - 1;
             let state = State::Reading(Vec::new());
-            files.insert(key, File { left, state });
+            files.insert(
+                key,
+                File {
+                    left: remaining_links,
+                    state,
+                },
+            );
             return Turn::Read(Some(key));
         };
         file.left = file.left.saturating_sub(1);
         match &mut file.state {
             State::Reading(waiting) => {
-                let (section, name) = (Arc::clone(section), seen.name.clone());
+                let (section, name) = (Arc::clone(section), observed.name.clone());
                 waiting.push(Waiting {
                     section,
                     index,
                     name,
-                    seen,
+                    seen: observed,
                 });
                 Turn::Wait
             }
-            State::Read(known) if is_same(known, &seen) => {
-                let known = Entry {
-                    name: seen.name,
-                    ..known.clone()
+            State::Read(read_entry) if is_same(read_entry, &observed) => {
+                let read_entry = Entry {
+                    name: observed.name,
+                    ..read_entry.clone()
                 };
                 if file.left == 0 {
                     files.remove(&key);
                 }
-                Turn::Known(known)
+                Turn::Known(read_entry)
             }
             State::Read(_) => Turn::Read(None),
         }
     }
 
-    /// The file was read as `entry`, or could not be: fills the places that wait for it.
+    /// Records that the file was read as `entry`, or could not be read, and resolves the links that wait for it.
     pub fn end(&self, shared: &Shared, sink: &mut Sink, key: LinkKey, entry: Option<&Entry>) -> Result<()> {
         let waiting = {
             let mut files = self.0.lock();
@@ -116,8 +124,14 @@ impl LinkedFiles {
             };
             let is_remembered = |entry: &&Entry| file.left > 0 && LongHeld::len(entry) == 0;
             if let Some(entry) = entry.filter(is_remembered) {
-                let (left, state) = (file.left, State::Read(entry.clone()));
-                files.insert(key, File { left, state });
+                let (remaining_links, state) = (file.left, State::Read(entry.clone()));
+                files.insert(
+                    key,
+                    File {
+                        left: remaining_links,
+                        state,
+                    },
+                );
             }
             match file.state {
                 State::Reading(waiting) => waiting,
@@ -128,10 +142,10 @@ impl LinkedFiles {
             section,
             index,
             name,
-            seen,
+            seen: observed,
         } in waiting
         {
-            match entry.filter(|entry| is_same(entry, &seen)) {
+            match entry.filter(|entry| is_same(entry, &observed)) {
                 Some(entry) => take(
                     shared,
                     sink,
@@ -142,7 +156,7 @@ impl LinkedFiles {
                         ..entry.clone()
                     },
                 )?,
-                // Changed since, or unreadable by that name: this one looks for itself.
+                // The file has changed since, or was unreadable through the other link, so read it through this one.
                 None => shared.queue.push_tasks(vec![Task::Large(section, index)]),
             }
         }
@@ -150,7 +164,7 @@ impl LinkedFiles {
     }
 }
 
-/// Fills a place with what is known of its file by another name.
+/// Fills a slot with an entry that was read through another link.
 pub(super) fn take(
     shared: &Shared,
     sink: &mut Sink,
@@ -165,10 +179,10 @@ pub(super) fn take(
     section.part_done(shared, sink)
 }
 
-/// Whether the file is as it was when it was read by another name.
-fn is_same(read: &Entry, seen: &Entry) -> bool {
+/// Whether the file is unchanged since it was read through another link.
+fn is_same(read: &Entry, observed: &Entry) -> bool {
     !read.changed_while_read
-        && read.size() == seen.size()
-        && read.mtime == seen.mtime
-        && read.ctime == seen.ctime
+        && read.size() == observed.size()
+        && read.mtime == observed.mtime
+        && read.ctime == observed.ctime
 }

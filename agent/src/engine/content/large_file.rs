@@ -1,5 +1,7 @@
-//! A large file while it is stored: pieces come back from any worker in any order, and become the
-//! segments of the file in theirs.
+//! Assembles a large file from its pieces. Workers finish pieces in any order, and their segments are added to the file
+//! in offset order.
+//!
+//! The new bytes of partly changed segments are collected in shared chunks, called patches.
 
 use super::{hard_links::LinkKey, store_chunk::Sink};
 use crate::{
@@ -17,47 +19,47 @@ use std::{
     },
 };
 
-/// A patch chunk is stored once it holds so much: large enough to compress well and to be few, small enough that
-/// a restore can keep the patches of a segment and its neighbours, 64 of each, at hand.
+/// A patch is stored once it reaches this size. Patches are then few and compress well, and a restore can still cache
+/// those of a segment and its neighbours, 64 for each.
 const PATCH_TARGET: usize = 128 * 1024;
-/// Pieces that may wait for a patch to fill up before it is stored as it is.
+/// Maximum number of pieces that wait for a patch to fill up. Beyond that, the patch is stored as it is.
 const WAITING_MAX: usize = 256;
 
-/// A segment as a worker found it.
+/// A segment as a worker has processed it, before its new bytes are assigned to a patch.
 pub(super) enum Draft {
-    /// Stored, or known to be.
+    /// The segment was stored, or is known to be stored already.
     Done(Segment),
-    /// Parts of old chunks and new bytes.
+    /// The segment consists of parts of old chunks and of new bytes.
     Delta {
-        /// The id that it would have as a whole.
+        /// The ID that the segment would have as a single chunk.
         hash: ChunkId,
-        /// In order.
+        /// The parts, in order.
         parts: Vec<DraftPart>,
-        /// The new bytes, one after the other.
+        /// The new bytes, concatenated.
         literals: Vec<u8>,
     },
 }
 
 /// A part of a changed segment.
 pub(super) enum DraftPart {
-    /// Of an old chunk.
+    /// A range of an old chunk.
     Old(Extent),
-    /// So many of the new bytes.
+    /// This many of the new bytes.
     New(u32),
 }
 
-/// A file whose pieces are on their way.
+/// A file whose pieces are being stored.
 pub(super) struct LargeFile {
     section: Arc<Section>,
     index: u32,
-    /// Set when other names of the file may wait for it.
+    /// Set if other hard links to the file may be waiting for its entry.
     link: Option<LinkKey>,
-    /// How far content stood behind its old place where it was last recognised.
+    /// The distance from the old offset to the new offset of the content that was matched last.
     pub shift: AtomicI64,
-    /// Set by the reader once it is through.
+    /// Set by the reader when it has read the whole file.
     final_entry: Mutex<Option<Entry>>,
     assembly: Mutex<Assembly>,
-    /// Pieces not stored yet, and the reader itself.
+    /// The number of pieces that are not stored yet, plus one until the reader has finished.
     pending: AtomicUsize,
 }
 
@@ -74,18 +76,18 @@ impl LargeFile {
         })
     }
 
-    /// One more piece is on its way.
+    /// Counts one more pending piece.
     pub fn begin_piece(&self) {
         self.pending.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// A piece is through; the last one finishes the file.
+    /// Adds the segments of a stored piece. The last piece finishes the file.
     pub fn end_piece(&self, shared: &Shared, sink: &mut Sink, number: u32, drafts: Vec<Draft>) -> Result<()> {
         self.add(shared, sink, number, drafts)?;
         self.part_done(shared, sink)
     }
 
-    /// Takes the segments of a piece over.
+    /// Adds the segments of a piece, and stores the patches and nodes that are complete.
     pub fn add(&self, shared: &Shared, sink: &mut Sink, number: u32, drafts: Vec<Draft>) -> Result<()> {
         let keys = &shared.settings.keys;
         let mut assembly = self.assembly.lock();
@@ -95,12 +97,13 @@ impl LargeFile {
         store(shared, sink, patches, nodes)
     }
 
-    /// Gives the file its final entry and reports the reader's part as done.
+    /// Sets the file's final entry and marks the reader as finished.
     pub fn finish_reading(&self, shared: &Shared, sink: &mut Sink, entry: Entry) -> Result<()> {
         *self.final_entry.lock() = Some(entry);
         self.part_done(shared, sink)
     }
 
+    /// Marks a piece or the reader as finished. The last call completes the file and fills its slot.
     fn part_done(&self, shared: &Shared, sink: &mut Sink) -> Result<()> {
         if self.pending.fetch_sub(1, Ordering::AcqRel) != 1 {
             return Ok(());
@@ -118,10 +121,12 @@ impl LargeFile {
         let mut entry =
             entry.ok_or_else(|| AgentError::Internal("a file was finished before its reader".into()))?;
         if let EntryKind::File {
-            content: place, size, ..
+            content: entry_content,
+            size,
+            ..
         } = &mut entry.kind
         {
-            *place = content;
+            *entry_content = content;
             add(&shared.stats.bytes, *size);
         }
         add(&shared.stats.files, 1);
@@ -144,17 +149,18 @@ fn store(shared: &Shared, sink: &mut Sink, patches: Vec<Patch>, nodes: Vec<NodeD
         .try_for_each(|node| sink.store_node(shared, node))
 }
 
-/// Segments in the order of the file, as far as they are complete.
+/// Puts segments into file order, and passes them to the builder as they become complete.
 #[derive(Default)]
 struct Assembly {
     next: u32,
     waiting: BTreeMap<u32, Vec<Pending>>,
     builder: FileBuilder,
     patch: Vec<u8>,
-    /// Ids of the patches that are stored, by number.
+    /// The IDs of the sealed patches, indexed by patch number.
     patches: Vec<ChunkId>,
 }
 
+/// A segment that waits for earlier pieces, or for the ID of its patch.
 enum Pending {
     Done(Segment),
     Delta { hash: ChunkId, parts: Vec<PendingPart> },
@@ -166,7 +172,7 @@ enum PendingPart {
 }
 
 impl Assembly {
-    /// Adds a piece; returns the patches that are full.
+    /// Adds a piece. Returns the patches that are now full.
     fn add(&mut self, keys: &VaultKeys, number: u32, drafts: Vec<Draft>) -> Result<Vec<Patch>> {
         let mut full = Vec::new();
         let mut pending = Vec::with_capacity(drafts.len());
@@ -195,7 +201,7 @@ impl Assembly {
         Ok(full)
     }
 
-    /// Where the new bytes of parts will stand, from the end of the patch on.
+    /// Assigns offsets to the new bytes of `parts`, starting at the end of the open patch.
     fn place(&self, parts: Vec<DraftPart>) -> Vec<PendingPart> {
         let mut offset = self.patch.len() as u32;
         let placed = parts.into_iter().map(|part| match part {
@@ -212,7 +218,7 @@ impl Assembly {
         placed.collect()
     }
 
-    /// Ends the patch that is being filled.
+    /// Closes the open patch and returns it, unless it is empty.
     fn seal_patch(&mut self, keys: &VaultKeys) -> Option<Patch> {
         if self.patch.is_empty() {
             return None;
@@ -223,7 +229,7 @@ impl Assembly {
         Some((id, bytes))
     }
 
-    /// Hands what is complete on to the builder.
+    /// Passes the consecutive complete pieces to the builder.
     fn drain(&mut self, keys: &VaultKeys) -> Result<()> {
         while let Some(first) = self.waiting.first_entry() {
             let is_complete = |pending: &Pending| match pending {

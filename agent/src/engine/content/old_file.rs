@@ -1,5 +1,5 @@
-//! The previous version of a large file, read alongside the new one: only the segments near the place
-//! that is being read are in memory.
+//! Walks the previous version of a large file while the new version is read. Only the segments near the current offset
+//! are in memory.
 
 use super::store_chunk::Sink;
 use crate::{
@@ -10,10 +10,10 @@ use holdfast_core::{ChunkId, limits};
 use holdfast_repo::{Content, FileNode, Node, Segment};
 use std::{collections::VecDeque, sync::Arc};
 
-/// Segments behind the place that is read which are kept, as content may have moved.
+/// The number of segments before the current offset that stay in memory, because content may have moved.
 const KEPT_BEHIND: usize = 16;
 
-/// A segment of the previous version and where it stood.
+/// A segment of the previous version, with its offset.
 #[derive(Debug, Clone)]
 pub(super) struct Placed {
     pub offset: u64,
@@ -26,16 +26,16 @@ impl Placed {
     }
 }
 
-/// Walks the previous version forwards.
+/// A forward cursor over the segments of the previous version.
 pub(super) struct OldFile {
-    /// Nodes not opened yet, the next on top, with their depth.
+    /// A stack of the nodes that are not loaded yet, each with its depth.
     nodes: Vec<(ChunkId, usize)>,
     near: VecDeque<Placed>,
     loaded: u64,
 }
 
 impl OldFile {
-    /// From where the previous version's content is.
+    /// Starts at the beginning of the previous version's content.
     pub fn new(content: &Content) -> Self {
         let mut old = Self {
             nodes: Vec::new(),
@@ -56,12 +56,12 @@ impl OldFile {
         self.near.push_back(Placed { offset, segment });
     }
 
-    /// The segments that hold something from `from` up to `to`. Places are asked for in about the order
-    /// of the file; what lies far behind is forgotten.
+    /// Returns the segments that overlap the range from `from` to `to`. Ranges must be requested in roughly ascending
+    /// order, because segments far before them are discarded.
     ///
     /// # Errors
-    /// When the controllers cannot be asked. A node that cannot be read ends the old version there: it
-    /// is a help, not a need.
+    /// If the controllers cannot be reached. A node that cannot be read is not an error: the previous version is only
+    /// an optimisation, so it is treated as ending there.
     pub fn overlapping(
         &mut self,
         shared: &Shared,
@@ -72,10 +72,10 @@ impl OldFile {
         while self.loaded < to && !self.nodes.is_empty() {
             self.load(shared, sink)?;
         }
-        let behind = self.near.partition_point(|placed| placed.end() <= from);
-        self.near.drain(..behind.saturating_sub(KEPT_BEHIND));
-        let near = self.near.iter().filter(|placed| placed.end() > from);
-        Ok(near.take_while(|placed| placed.offset < to).cloned().collect())
+        let passed = self.near.partition_point(|old| old.end() <= from);
+        self.near.drain(..passed.saturating_sub(KEPT_BEHIND));
+        let candidates = self.near.iter().filter(|old| old.end() > from);
+        Ok(candidates.take_while(|old| old.offset < to).cloned().collect())
     }
 
     fn load(&mut self, shared: &Shared, sink: &mut Sink) -> Result<()> {

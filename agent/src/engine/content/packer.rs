@@ -1,4 +1,4 @@
-//! Open packs, one for data and one for nodes, and the hand-over of full ones to the threads that send them.
+//! Collects blobs in two open packs, one for data and one for nodes, and passes full packs to the upload threads.
 
 use crate::{
     engine::{
@@ -14,33 +14,33 @@ use holdfast_repo::{PackWriter, SealedBlob};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 
-/// Node packs are closed earlier: a small run has few nodes, and what is open is memory.
+/// Node packs are closed at a smaller size, because a small run has few nodes and an open pack occupies memory.
 const NODE_PACK_TARGET: usize = limits::PACK_TARGET / 4;
-/// Buffers of data packs: those under way and the one that is filled.
+/// The number of data pack buffers: one for each upload in flight, and one for the open pack.
 const BUFFERS: usize = limits::UPLOADS_IN_FLIGHT + 1;
 
-/// Collects blobs into packs. Workers go on while full packs are sent; who fills one when as many as may be
-/// under way are, waits. So a slow network slows the readers instead of filling memory.
+/// Collects blobs into packs. Workers continue while full packs are uploaded. A worker that fills a pack waits if the
+/// maximum number of uploads is in flight, so a slow network slows the readers instead of filling memory.
 pub(crate) struct Packer {
     vault: VaultId,
     data: Mutex<PackWriter>,
     nodes: Mutex<PackWriter>,
-    /// Buffers of data packs that were sent. Allocated anew for each pack, such large ones would leave holes in
-    /// the heap that nothing else fits.
+    /// The buffers of uploaded data packs, for reuse. Allocating such large buffers for each pack would fragment the
+    /// heap.
     spares: Mutex<Vec<Vec<u8>>>,
     full: Mutex<Full>,
     changed: Condvar,
 }
 
-/// Packs that are full.
+/// The queue of full packs.
 #[derive(Default)]
 struct Full {
     waiting: VecDeque<Pack>,
-    /// Waiting or being sent; at most [`limits::UPLOADS_IN_FLIGHT`].
+    /// The number of packs that are queued or being uploaded; at most [`limits::UPLOADS_IN_FLIGHT`].
     under_way: usize,
-    /// No more will come.
+    /// No more packs will be added.
     closed: bool,
-    /// The run failed: what is there is dropped, and nobody waits any more.
+    /// The run has failed: queued packs are dropped, and no thread waits any longer.
     stopped: bool,
 }
 
@@ -61,7 +61,7 @@ impl Packer {
         }
     }
 
-    /// Adds a blob; hands the pack over if that filled it.
+    /// Adds a blob, and queues its pack for upload if the pack is now full.
     pub fn push(&self, blob: &SealedBlob<'_>) {
         let is_node = blob.header.kind.is_node();
         let mut open = if is_node {
@@ -77,12 +77,12 @@ impl Packer {
         }
         open.push(blob);
         if open.is_full() || is_node && open.len() >= NODE_PACK_TARGET {
-            // Handed over while it is locked: nobody fills the next one before this one may leave.
+            // Keep the lock while queueing, so that no worker fills the next pack before this one is accepted.
             self.hand_over(&mut open, !is_node);
         }
     }
 
-    /// No more blobs will come: hands over what is left, and lets the sending threads end after it.
+    /// Queues the remaining packs after the last blob. The upload threads exit once they have sent them.
     pub fn close(&self) {
         for (open, is_pooled) in [(&self.data, true), (&self.nodes, false)] {
             let mut open = open.lock();
@@ -95,39 +95,40 @@ impl Packer {
     }
 
     fn hand_over(&self, open: &mut PackWriter, is_pooled: bool) {
-        let mut full = self.full.lock();
-        while full.under_way >= limits::UPLOADS_IN_FLIGHT && !full.stopped {
-            self.changed.wait(&mut full);
+        let mut uploads = self.full.lock();
+        while uploads.under_way >= limits::UPLOADS_IN_FLIGHT && !uploads.stopped {
+            self.changed.wait(&mut uploads);
         }
         let writer = std::mem::replace(open, PackWriter::new(self.vault, Vec::new()));
-        if full.stopped {
+        if uploads.stopped {
             return;
         }
-        full.under_way += 1;
-        full.waiting.push_back(Pack { writer, is_pooled });
-        drop(full);
+        uploads.under_way += 1;
+        uploads.waiting.push_back(Pack { writer, is_pooled });
+        drop(uploads);
         self.changed.notify_all();
     }
 
-    /// Lets everyone go on to their end.
+    /// Wakes all waiting threads so that they exit.
     pub fn stop(&self) {
         self.full.lock().stopped = true;
         self.changed.notify_all();
     }
 
+    /// Waits for the next pack to upload. Returns `None` if the upload thread should exit.
     fn next(&self) -> Option<Pack> {
-        let mut full = self.full.lock();
+        let mut uploads = self.full.lock();
         loop {
-            if full.stopped {
+            if uploads.stopped {
                 return None;
             }
-            if let Some(pack) = full.waiting.pop_front() {
+            if let Some(pack) = uploads.waiting.pop_front() {
                 return Some(pack);
             }
-            if full.closed {
+            if uploads.closed {
                 return None;
             }
-            self.changed.wait(&mut full);
+            self.changed.wait(&mut uploads);
         }
     }
 
@@ -144,16 +145,16 @@ impl Packer {
     }
 }
 
-/// A sending thread: sends packs until there will be no more, and stops everyone at the first failure.
+/// The loop of an upload thread. It sends packs until the packer is closed, and stops the run at the first failure.
 pub(crate) fn run(shared: &Shared) {
-    let _working = shared.settings.limits.enter();
+    let _worker_guard = shared.settings.limits.enter();
     let packer = &shared.packer;
     while let Some(Pack { writer, is_pooled }) = packer.next() {
         let sent = shared
             .check_cancelled()
             .and_then(|()| send(writer, shared.remote.as_ref(), &shared.stats));
         match sent {
-            // Unique: taken over, not copied.
+            // A buffer with no other references is reused without copying.
             Ok(bytes) if is_pooled && bytes.is_unique() => packer.keep(Vec::from(bytes)),
             Ok(_) => {}
             Err(error) => shared.fail(error),
@@ -162,7 +163,7 @@ pub(crate) fn run(shared: &Shared) {
     }
 }
 
-/// Sends a pack; returns its bytes.
+/// Uploads a pack and returns its bytes.
 fn send(pack: PackWriter, remote: &dyn Remote, stats: &Stats) -> Result<Bytes> {
     let (id, bytes) = pack.finish();
     tracing::debug!(target: "holdfast::phase", phase = "upload", pack = %id, len = bytes.len());

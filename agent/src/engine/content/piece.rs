@@ -1,5 +1,5 @@
-//! A piece of a large file on its way into packs: what its old version holds already is referred to,
-//! the rest is stored.
+//! Stores one piece of a large file. Data that the previous version already contains is referenced, and the rest is
+//! written to packs.
 
 use super::{
     large_file::{Draft, DraftPart, LargeFile},
@@ -17,36 +17,36 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// Some consecutive segments of a large file, in memory.
+/// A run of consecutive segments of a large file, held in memory.
 pub(crate) struct Piece {
     pub file: Arc<LargeFile>,
     pub number: u32,
-    /// Where it begins in the file.
+    /// The piece's offset in the file.
     pub offset: u64,
     pub bytes: Vec<u8>,
     pub lens: Vec<u32>,
     pub strategy: Strategy,
-    /// What stood there, or near there, in the previous version.
+    /// The segments at or near this offset in the previous version.
     pub old: Vec<Placed>,
-    /// Whether signatures of its segments are worth keeping.
+    /// Whether signatures of the segments are kept for deltas against the next version.
     pub is_signed: bool,
 }
 
-/// What came of comparing a segment.
+/// The result of comparing a segment with the previous version.
 enum Found {
-    /// It is there, or can be put together from what is.
+    /// The segment is already stored, or can be assembled from stored chunks.
     Draft(Draft),
-    /// It is to be stored whole, under this id.
+    /// The segment must be stored in full, under this ID.
     New(ChunkId),
 }
 
 impl Piece {
-    /// Bytes that it holds.
+    /// The size of the piece in bytes.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Recognises or stores its segments; the last piece finishes the file.
+    /// Deduplicates or stores the segments. The last piece finishes the file.
     pub fn store(mut self, shared: &Shared, sink: &mut Sink) -> Result<()> {
         let bytes = std::mem::take(&mut self.bytes);
         let drafts = self.drafts(shared, sink, &bytes)?;
@@ -54,10 +54,11 @@ impl Piece {
         self.file.end_piece(shared, sink, self.number, drafts)
     }
 
+    /// Compares each segment with the previous version, and stores those that are new.
     fn drafts(&self, shared: &Shared, sink: &mut Sink, bytes: &[u8]) -> Result<Vec<Draft>> {
         let mut rest = bytes;
         let mut offset = self.offset;
-        let (mut drafts, mut whole) = (Vec::with_capacity(self.lens.len()), Vec::new());
+        let (mut drafts, mut new_segments) = (Vec::with_capacity(self.lens.len()), Vec::new());
         for len in &self.lens {
             let (segment, tail) = rest.split_at(*len as usize);
             rest = tail;
@@ -68,26 +69,27 @@ impl Piece {
             drafts.push(match draft {
                 Found::Draft(draft) => draft,
                 Found::New(id) => {
-                    whole.push((id, segment));
+                    new_segments.push((id, segment));
                     Draft::Done(Segment::Whole(ChunkRef { id, len: *len }))
                 }
             });
             offset += u64::from(*len);
         }
         match self.strategy {
-            Strategy::Fixed => sink.store_segments(shared, &whole)?,
-            Strategy::ContentDefined => sink.store_chunks(shared, &whole)?,
+            Strategy::Fixed => sink.store_segments(shared, &new_segments)?,
+            Strategy::ContentDefined => sink.store_chunks(shared, &new_segments)?,
         }
         Ok(drafts)
     }
 
-    /// A segment of a file that is rewritten in place: compared with what stood there.
+    /// Compares a segment of a file that is rewritten in place with the old segment at the same offset.
     fn compare_in_place(&self, shared: &Shared, offset: u64, bytes: &[u8]) -> Result<Found> {
         let keys = &shared.settings.keys;
         let (id, signature) = Signature::aligned(keys, bytes);
-        let is_there =
-            |placed: &&Placed| placed.offset == offset && placed.segment.len() == bytes.len() as u64;
-        let old = self.old.iter().find(is_there);
+        let is_same_range = |old_segment: &&Placed| {
+            old_segment.offset == offset && old_segment.segment.len() == bytes.len() as u64
+        };
+        let old = self.old.iter().find(is_same_range);
         if let Some(old) = old
             && old.segment.hash() == Some(id)
             && is_kept(shared, &old.segment)
@@ -100,10 +102,10 @@ impl Piece {
         }
         let mut draft = None;
         if let Some(old) = old
-            && let Some(Signature::Aligned(before)) = self.signature(shared, old)
-            && let Signature::Aligned(now) = &signature
+            && let Some(Signature::Aligned(old_signature)) = self.signature(shared, old)
+            && let Signature::Aligned(new_signature) = &signature
         {
-            let parts = delta::compare_aligned(&before, now, bytes.len());
+            let parts = delta::compare_aligned(&old_signature, new_signature, bytes.len());
             draft = self.draft(shared, id, std::slice::from_ref(old), &parts, bytes);
         }
         let record = signature.encode(keys, &id);
@@ -111,11 +113,11 @@ impl Piece {
         Ok(draft.map_or(Found::New(id), Found::Draft))
     }
 
-    /// A segment of a file whose content moves: searched for in what stood near there.
+    /// Searches the nearby old segments for a segment of a file whose content can move.
     fn search(&self, shared: &Shared, offset: u64, bytes: &[u8]) -> Result<Found> {
         let keys = &shared.settings.keys;
         let id = keys.data_id(bytes);
-        let is_same = |placed: &&Placed| placed.segment.hash() == Some(id);
+        let is_same = |old_segment: &&Placed| old_segment.segment.hash() == Some(id);
         if let Some(old) = self.old.iter().find(is_same)
             && is_kept(shared, &old.segment)
         {
@@ -131,17 +133,20 @@ impl Piece {
             let record = Signature::shifted(keys, bytes).encode(keys, &id);
             shared.signatures.put(&id, &[&record]);
         }
-        let signed: Vec<_> = self
+        let candidates: Vec<_> = self
             .old
             .iter()
-            .filter_map(|placed| Some((self.signature(shared, placed)?, placed.clone())))
+            .filter_map(|old_segment| Some((self.signature(shared, old_segment)?, old_segment.clone())))
             .collect();
-        if signed.is_empty() {
+        if candidates.is_empty() {
             return Ok(Found::New(id));
         }
-        let signatures: Vec<&Signature> = signed.iter().map(|(signature, _)| signature).collect();
+        let signatures: Vec<&Signature> = candidates.iter().map(|(signature, _)| signature).collect();
         let parts = delta::compare_shifted(keys, &signatures, bytes)?;
-        let old: Vec<Placed> = signed.iter().map(|(_, placed)| placed.clone()).collect();
+        let old: Vec<Placed> = candidates
+            .iter()
+            .map(|(_, old_segment)| old_segment.clone())
+            .collect();
         let draft = self.draft(shared, id, &old, &parts, bytes);
         // In a file where every segment changes, such as an RDB, only partial matches show how far content has moved.
         if draft.is_some()
@@ -152,13 +157,15 @@ impl Piece {
         Ok(draft.map_or(Found::New(id), Found::Draft))
     }
 
+    /// Returns the cached signature of an old segment.
     fn signature(&self, shared: &Shared, old: &Placed) -> Option<Signature> {
         let hash = old.segment.hash()?;
         let record = shared.signatures.get(&hash)?;
         Signature::decode(&shared.settings.keys, &hash, &record)
     }
 
-    /// The segment as parts, if that pays and its reader will not need too many chunks.
+    /// Builds a delta from `parts`. Returns `None` if it saves too little, or if a restore would have to read too many
+    /// chunks.
     fn draft(
         &self,
         shared: &Shared,
@@ -188,7 +195,7 @@ impl Piece {
                 return None;
             }
         }
-        // One more for the patch.
+        // The comparison is strict because the patch needs one more chunk.
         (chunks.len() < shared.settings.segment_chunks).then_some(Draft::Delta {
             hash,
             parts: drafts,
@@ -211,7 +218,7 @@ fn shift_of_longest_match(mut position: u64, old: &[Placed], parts: &[Part]) -> 
     longest.map(|(_, shift)| shift)
 }
 
-/// Whether nothing of a segment is known to be lost.
+/// Whether the controllers have reported none of a segment's chunks as missing.
 fn is_kept(shared: &Shared, segment: &Segment) -> bool {
     let missing = &shared.settings.missing;
     missing.is_empty()

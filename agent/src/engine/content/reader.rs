@@ -1,4 +1,4 @@
-//! Large files: read in windows, cut, and stored by whichever worker has time.
+//! Reads large files window by window and splits them into pieces, which any idle worker stores.
 
 use super::{
     cutter::Cutter,
@@ -46,17 +46,17 @@ use std::{
     time::Instant,
 };
 
-/// Times that a file which changes under the reader is read again.
+/// How many times a file is read again if it changes during the read.
 pub(crate) const REREADS: usize = 2;
-/// From this size on a file's magic number may choose fixed segments.
+/// Minimum file size at which a file's magic number can select fixed-size segments.
 const FIXED_MIN: u64 = 64 << 20;
-/// From this size on signatures of a file are kept: below it a changed file is stored again about as fast.
+/// Minimum file size for keeping signatures. A smaller file is stored again about as fast as a delta is computed.
 const SIGNED_MIN: u64 = 1 << 20;
-/// Why a file is not read that stays leased.
+/// The problem that is reported for a file whose lease is never released.
 const LEASE_KEPT: &str = "a file server (Samba, NFS) did not release a client's lease on it; check whether that client is still connected";
 
-/// Reads the file at an index of a section, and hands its pieces out; one that was found leased, and since when, perhaps
-/// later.
+/// Reads the file at `index` of a section and dispatches its pieces. A leased file may be deferred instead;
+/// `leased_since` is set on such a retry.
 pub(crate) fn read_large(
     shared: &Shared,
     sink: &mut Sink,
@@ -64,10 +64,10 @@ pub(crate) fn read_large(
     index: u32,
     leased_since: Option<Instant>,
 ) -> Result<()> {
-    let Some(known) = section.entry(index) else {
+    let Some(listed) = section.entry(index) else {
         return Err(AgentError::Internal("a file has no entry".into()));
     };
-    let (root, path) = section.locate(index, &known.name);
+    let (root, path) = section.locate(index, &listed.name);
     let root = &shared.settings.selection.roots[root];
     let path = match &root.file {
         Some(name) if section.directory.is_top() => PathBuf::from(OsStr::from_bytes(name)),
@@ -75,7 +75,7 @@ pub(crate) fn read_large(
     };
     let flags = OFlags::RDONLY | OFlags::NONBLOCK;
     let open = |flags| open_beneath(&root.dir, &path, flags);
-    let opened = shared.access_times.open(known.uid, flags, open);
+    let opened = shared.access_times.open(listed.uid, flags, open);
     let opened = opened.and_then(|fd| Ok((rustix::fs::fstat(&fd)?, fd)));
     let (stat, fd) = match opened {
         Ok((stat, fd)) if FileType::from_raw_mode(stat.st_mode).is_file() => (stat, fd),
@@ -101,8 +101,8 @@ pub(crate) fn read_large(
         strategy: Strategy::default(),
         content: Content::Inline(Vec::new()),
     };
-    let seen = entry_of(known.name.clone(), &stat, kind);
-    let link = match shared.linked_files.turn(shared, &stat, section, index, seen) {
+    let observed = entry_of(listed.name.clone(), &stat, kind);
+    let link = match shared.linked_files.turn(shared, &stat, section, index, observed) {
         Turn::Read(link) => link,
         Turn::Wait => return Ok(()),
         Turn::Known(entry) => return take(shared, sink, section, index, entry),
@@ -110,15 +110,15 @@ pub(crate) fn read_large(
     let relation = root.rules.relation(&path);
     let strategy = match &relation {
         Some(_) => Strategy::Fixed,
-        None => strategy_of(&known, &fd, &stat),
+        None => strategy_of(&listed, &fd, &stat),
     };
-    let how = How {
+    let options = How {
         strategy,
         is_live: root.rules.is_live(),
-        method: Method::of_file(&root.rules, &known.name),
+        method: Method::of_file(&root.rules, &listed.name),
         relation,
     };
-    match read_stable(shared, sink, (section, index, link), &known, &fd, &how) {
+    match read_stable(shared, sink, (section, index, link), &listed, &fd, &options) {
         Ok(()) => Ok(()),
         Err(AgentError::Io { source, .. }) => {
             if let Some(key) = link {
@@ -135,24 +135,24 @@ pub(crate) fn read_large(
 /// How a file is read.
 struct How<'r> {
     strategy: Strategy,
-    /// Once, whether it changes meanwhile or not.
+    /// Read the file only once, even if it changes during the read.
     is_live: bool,
     method: Method,
-    /// Set for files whose pages are known.
+    /// Set for PostgreSQL relation files, which consist of pages.
     relation: Option<RelationPages<'r>>,
 }
 
-/// Reads until the file did not change meanwhile, a bounded number of times.
+/// Reads the file, and repeats that a bounded number of times if it changed during the read.
 fn read_stable(
     shared: &Shared,
     sink: &mut Sink,
     (section, index, link): (&Arc<Section>, u32, Option<LinkKey>),
-    known: &Entry,
+    listed: &Entry,
     fd: &OwnedFd,
-    how: &How<'_>,
+    options: &How<'_>,
 ) -> Result<()> {
     let empty = Content::Inline(Vec::new());
-    let old = match &known.kind {
+    let old = match &listed.kind {
         EntryKind::File { content, .. } => content,
         _ => &empty,
     };
@@ -161,72 +161,76 @@ fn read_stable(
         let Look {
             stat: before,
             is_settled,
-        } = if how.is_live {
+        } = if options.is_live {
             Look::at_once(fd)?
         } else {
             Look::at(fd)?
         };
         let file = LargeFile::new(section, index, link);
         let mut window = std::mem::take(&mut sink.window);
-        let mut reading = Reading {
+        let mut pass = Reading {
             cutter: Cutter {
                 shared,
                 sink: &mut *sink,
                 file: &file,
-                strategy: how.strategy,
-                is_signed: how.relation.is_some() || before.st_size as u64 >= SIGNED_MIN,
+                strategy: options.strategy,
+                is_signed: options.relation.is_some() || before.st_size as u64 >= SIGNED_MIN,
                 old: OldFile::new(old),
-                probe: Probe::new(how.method),
+                probe: Probe::new(options.method),
                 number: 0,
                 at: 0,
             },
             fd,
-            how,
-            // What is appended to a live file is in its owner's log.
-            limit: if how.is_live {
+            how: options,
+            // Data that is appended to a live file during the backup is in its owner's log.
+            limit: if options.is_live {
                 before.st_size as u64
             } else {
                 u64::MAX
             },
             checked: Checked::default(),
         };
-        let outcome = reading.read_all(&before, &mut window);
-        let (read, probe, checked) = (reading.cutter.at, reading.cutter.probe, reading.checked);
+        let outcome = pass.read_all(&before, &mut window);
+        let (bytes_read, probe, checksums) = (pass.cutter.at, pass.cutter.probe, pass.checked);
         window.clear();
         sink.window = window;
         outcome?;
-        let found = Found::read(shared, Handle::Open(fd.as_fd()), section.directory.is_top());
+        let attributes = Found::read(shared, Handle::Open(fd.as_fd()), section.directory.is_top());
         let after = rustix::fs::fstat(fd)?;
-        let changed =
-            !is_settled || is_changed(&before, &after) || read != before.st_size as u64 || checked.is_torn;
-        if changed && !how.is_live && attempt < REREADS {
-            // The pieces of this attempt may still be on their way: they finish nothing, since the
-            // reader's own part of this attempt is never reported as done.
+        let changed = !is_settled
+            || is_changed(&before, &after)
+            || bytes_read != before.st_size as u64
+            || checksums.is_torn;
+        if changed && !options.is_live && attempt < REREADS {
+            // Pieces of this attempt may still be in flight. They never complete the file, because this attempt's
+            // reader is never marked as finished.
             attempt += 1;
             continue;
         }
-        shared.density.add(&probe, read);
+        shared.density.add(&probe, bytes_read);
         let kind = EntryKind::File {
-            size: read,
-            strategy: how.strategy,
+            size: bytes_read,
+            strategy: options.strategy,
             content: empty,
         };
-        let may_change = (changed && how.is_live) || shared.flushed.may_hide_changes(&before);
+        let may_change = (changed && options.is_live) || shared.flushed.may_hide_changes(&before);
         let entry = entry_read(
-            known.name.clone(),
+            listed.name.clone(),
             &before,
             kind,
-            changed && !how.is_live,
+            changed && !options.is_live,
             may_change,
         );
         if entry.changed_while_read {
             add(&shared.stats.files_changing, 1);
         }
-        let path = section.locate(index, &known.name).1;
-        for problem in checked.problems {
+        let path = section.locate(index, &listed.name).1;
+        for problem in checksums.problems {
             section.directory.report_flaw(shared, &path, &problem);
         }
-        let entry = section.directory.with_found(shared, &path, entry, &before, found);
+        let entry = section
+            .directory
+            .with_found(shared, &path, entry, &before, attributes);
         return file.finish_reading(shared, sink, entry);
     }
 }
@@ -236,14 +240,14 @@ struct Reading<'r> {
     cutter: Cutter<'r>,
     fd: &'r OwnedFd,
     how: &'r How<'r>,
-    /// Nothing from here on is read.
+    /// The offset at which reading stops.
     limit: u64,
-    /// What the look at its pages brought.
+    /// The result of verifying the file's page checksums.
     checked: Checked,
 }
 
 impl Reading<'_> {
-    /// From the beginning to the end; holes are passed over, but not those of live files.
+    /// Reads the whole file. Holes are skipped, except in live files.
     fn read_all(&mut self, stat: &Stat, window: &mut Vec<u8>) -> Result<()> {
         let is_sparse = is_sparse(stat) && !self.how.is_live && holes::are_true(self.fd, stat);
         loop {
@@ -262,8 +266,8 @@ impl Reading<'_> {
                 Strategy::ContentDefined => {
                     let (shared, fd) = (self.cutter.shared, self.fd);
                     self.cutter
-                        .read_content_defined(end, window, |at, bytes, wanted| {
-                            fill(shared, fd, at, bytes, wanted)
+                        .read_content_defined(end, window, |offset, bytes, wanted| {
+                            fill(shared, fd, offset, bytes, wanted)
                         })?
                 }
             };
@@ -273,12 +277,12 @@ impl Reading<'_> {
         }
     }
 
-    /// The next range that the file system stores something for; whole segments, where the file is cut so.
+    /// Returns the next range that is not a hole. With fixed-size segments, it is extended to segment boundaries.
     fn next_data(&self) -> Option<(u64, u64)> {
         let start = match rustix::fs::seek(self.fd, SeekFrom::Data(self.cutter.at)) {
             Ok(start) => start,
             Err(Errno::NXIO) => return None,
-            // A file server that does not know the question: all is data.
+            // The file server does not support `SEEK_DATA`, so treat the rest as data.
             Err(_) => return Some((self.cutter.at, self.limit)),
         };
         let end = match rustix::fs::seek(self.fd, SeekFrom::Hole(start)) {
@@ -295,7 +299,7 @@ impl Reading<'_> {
         })
     }
 
-    /// Reads segments up to `end`; says whether the file ended.
+    /// Reads fixed-size segments up to `end`. Returns whether the file ended.
     fn read_fixed(&mut self, end: u64) -> Result<bool> {
         while self.cutter.at < end {
             self.cutter.shared.check_cancelled()?;
@@ -323,23 +327,23 @@ impl Reading<'_> {
     }
 }
 
-/// Extends `bytes`, which starts at offset `at`, to `wanted` bytes. Returns whether the file ended.
-fn fill(shared: &Shared, fd: &OwnedFd, at: u64, bytes: &mut Vec<u8>, wanted: usize) -> Result<bool> {
+/// Extends `bytes`, which starts at `offset`, to `wanted` bytes. Returns whether the file ended.
+fn fill(shared: &Shared, fd: &OwnedFd, offset: u64, bytes: &mut Vec<u8>, wanted: usize) -> Result<bool> {
     while bytes.len() < wanted {
-        let room = wanted - bytes.len();
-        bytes.reserve_exact(room);
-        let from = at + bytes.len() as u64;
+        let remaining = wanted - bytes.len();
+        bytes.reserve_exact(remaining);
+        let read_offset = offset + bytes.len() as u64;
         let start = bytes.len();
-        let piece = shared.settings.limits.read.piece(room);
-        let read = if piece < room {
+        let piece = shared.settings.limits.read.piece(remaining);
+        let read = if piece < remaining {
             shared.check_cancelled()?;
             bytes.resize(start + piece, 0);
-            rustix::io::pread(fd, &mut bytes[start..], from)?
+            rustix::io::pread(fd, &mut bytes[start..], read_offset)?
         } else {
-            rustix::io::pread(fd, rustix::buffer::spare_capacity(bytes), from)?
+            rustix::io::pread(fd, rustix::buffer::spare_capacity(bytes), read_offset)?
         };
-        // The buffer may have had more room than was asked for.
-        let read = read.min(room);
+        // The read may have filled more of the buffer's capacity than was requested.
+        let read = read.min(remaining);
         bytes.truncate(start + read);
         shared.pay_for_reading(read);
         if read == 0 {
@@ -349,24 +353,25 @@ fn fill(shared: &Shared, fd: &OwnedFd, at: u64, bytes: &mut Vec<u8>, wanted: usi
     Ok(false)
 }
 
-/// Whether the file system stores less than the file's length.
+/// Whether the file occupies less space than its length.
 pub(crate) fn is_sparse(stat: &Stat) -> bool {
     (stat.st_blocks as u64).saturating_mul(512) < stat.st_size as u64
 }
 
-/// Whether a file changed between two looks at it.
+/// Whether a file changed between two `stat` calls.
 pub(crate) fn is_changed(before: &Stat, after: &Stat) -> bool {
     before.st_size != after.st_size
         || (before.st_mtime, before.st_mtime_nsec) != (after.st_mtime, after.st_mtime_nsec)
         || (before.st_ctime, before.st_ctime_nsec) != (after.st_ctime, after.st_ctime_nsec)
 }
 
-/// How to cut: as the last version was; new files by what they are.
-fn strategy_of(known: &Entry, fd: &OwnedFd, stat: &Stat) -> Strategy {
+/// Chooses the chunking strategy. A file that had fixed-size segments keeps them; any other is judged by its size and
+/// first bytes.
+fn strategy_of(listed: &Entry, fd: &OwnedFd, stat: &Stat) -> Strategy {
     if let EntryKind::File {
         strategy: Strategy::Fixed,
         ..
-    } = known.kind
+    } = listed.kind
     {
         return Strategy::Fixed;
     }
@@ -381,20 +386,21 @@ fn strategy_of(known: &Entry, fd: &OwnedFd, stat: &Stat) -> Strategy {
     }
 }
 
-/// Files whose owners rewrite blocks where they are: disk images and embedded databases.
+/// Whether the first bytes identify a format whose blocks are rewritten in place: a disk image or an embedded database.
 fn is_rewritten_in_place(head: &[u8]) -> bool {
-    let at = |offset: usize, magic: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(magic));
-    at(0, b"SQLite format 3\0")
-        || at(0, b"QFI\xfb") // qcow2
-        || at(0, b"KDMV") // VMDK
-        || at(0x40, b"\x7f\x10\xda\xbe") // VDI
-        || at(0, b"vhdxfile")
-        || at(512, b"EFI PART") // raw disk, GPT
-        || (at(510, b"\x55\xaa") && head.len() == 1024) // raw disk, MBR
+    let has_magic =
+        |offset: usize, magic: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(magic));
+    has_magic(0, b"SQLite format 3\0")
+        || has_magic(0, b"QFI\xfb") // qcow2
+        || has_magic(0, b"KDMV") // VMDK
+        || has_magic(0x40, b"\x7f\x10\xda\xbe") // VDI
+        || has_magic(0, b"vhdxfile")
+        || has_magic(512, b"EFI PART") // raw disk, GPT
+        || (has_magic(510, b"\x55\xaa") && head.len() == 1024) // raw disk, MBR
 }
 
-/// Raw images and tablespaces have no magic of their own, but a length in whole MiB, which what grows by
-/// appending nearly never has, and no text at their beginning.
+/// Whether a file looks like a raw image or a tablespace. These have no magic number, but they start with binary data
+/// and their length is a multiple of 1 MiB, which is rare for files that grow by appending.
 fn is_image_like(len: u64, head: &[u8]) -> bool {
     len.is_multiple_of(1 << 20) && head.iter().any(|byte| matches!(byte, 0..9 | 14..27))
 }

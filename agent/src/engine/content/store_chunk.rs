@@ -1,4 +1,4 @@
-//! A worker's own tools, and the way of one chunk or node into a pack.
+//! Per-worker state, and the code that deduplicates, compresses and encrypts chunks and nodes and adds them to packs.
 
 use crate::{
     engine::{Shared, stats::add},
@@ -9,43 +9,43 @@ use holdfast_repo::{Node, NodeDraft, Opener, Sealer};
 use parking_lot::Mutex;
 use std::{collections::HashSet, sync::Arc};
 
-/// Parts that the set of seen ids is split into, so that workers rarely wait for each other.
+/// The number of shards in the set of seen IDs, so that workers rarely wait for each other.
 const SEEN_PARTS: usize = 16;
-/// Most ids that a run remembers to have stored in each part: what a table of 2^17 places takes, 1.1 MiB. All
-/// together 1.8 million ids in 18 MiB; beyond it the controllers are asked.
+/// Maximum number of IDs per shard: the capacity of a hash table with 2^17 buckets, which takes 1.1 MiB. All shards
+/// together hold 1.8 million IDs in 18 MiB. Further IDs are looked up at the controllers.
 const SEEN_PART_MAX: usize = (1 << 17) / 8 * 7;
 
-/// Chunks stored in this run, by the first 8 bytes of their ids. Two ids with the same 8 bytes
-/// would make the second be left out: the commit check finds that, and the next pass sends it.
+/// The chunks stored in this run, by the first 8 bytes of their IDs. If two IDs share those bytes, the second chunk is
+/// omitted. The commit check detects that, and the next pass sends the chunk.
 #[derive(Default)]
 pub(crate) struct Seen {
     parts: [Mutex<HashSet<u64>>; SEEN_PARTS],
 }
 
 impl Seen {
-    /// Whether this is the first time; remembers it.
+    /// Records an ID. Returns true if it had not been seen before.
     fn first(&self, id: &ChunkId) -> bool {
-        let [a, b, c, d, e, f, g, h, part, ..] = *id.as_bytes();
-        let mut part = self.parts[usize::from(part) % SEEN_PARTS].lock();
-        let short = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-        if part.len() >= SEEN_PART_MAX {
-            !part.contains(&short)
+        let [a, b, c, d, e, f, g, h, shard, ..] = *id.as_bytes();
+        let mut shard = self.parts[usize::from(shard) % SEEN_PARTS].lock();
+        let prefix = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+        if shard.len() >= SEEN_PART_MAX {
+            !shard.contains(&prefix)
         } else {
-            part.insert(short)
+            shard.insert(prefix)
         }
     }
 }
 
-/// What each worker owns.
+/// The codecs and reusable buffers of one worker, through which it stores chunks and nodes.
 pub(crate) struct Sink {
     sealer: Sealer,
     opener: Opener,
     raw: Vec<u8>,
-    /// Contents of a batch of small files, one after the other.
+    /// The concatenated contents of a batch of small files.
     pub arena: Vec<u8>,
-    /// What of a large file is read and not cut yet.
+    /// The bytes of a large file that are read but not yet chunked.
     pub window: Vec<u8>,
-    /// Names of a directory that is being listed.
+    /// The names of the directory that is being listed.
     pub names: Names,
 }
 
@@ -62,24 +62,25 @@ impl Sink {
         })
     }
 
-    /// Stores those of the chunks that are not stored yet.
+    /// Stores the chunks that are not stored yet.
     pub fn store_chunks(&mut self, shared: &Shared, chunks: &[(ChunkId, &[u8])]) -> Result<()> {
         self.store_at(shared, shared.settings.levels.content, chunks)
     }
 
-    /// The same for whole segments of a file that is rewritten in place.
+    /// Stores the full segments of a file that is rewritten in place, unless they are stored already. They have their
+    /// own compression level.
     pub fn store_segments(&mut self, shared: &Shared, chunks: &[(ChunkId, &[u8])]) -> Result<()> {
         self.store_at(shared, shared.settings.levels.segments, chunks)
     }
 
     fn store_at(&mut self, shared: &Shared, level: i32, chunks: &[(ChunkId, &[u8])]) -> Result<()> {
-        let first: Vec<_> = chunks.iter().filter(|(id, _)| shared.seen.first(id)).collect();
-        if first.is_empty() {
+        let unseen: Vec<_> = chunks.iter().filter(|(id, _)| shared.seen.first(id)).collect();
+        if unseen.is_empty() {
             return Ok(());
         }
-        let ids: Vec<ChunkId> = first.iter().map(|(id, _)| *id).collect();
+        let ids: Vec<ChunkId> = unseen.iter().map(|(id, _)| *id).collect();
         let known = shared.remote.known(&ids)?;
-        for ((id, raw), known) in first.into_iter().zip(known) {
+        for ((id, raw), known) in unseen.into_iter().zip(known) {
             if known && !shared.settings.missing.contains(id) {
                 continue;
             }
@@ -93,11 +94,11 @@ impl Sink {
         Ok(())
     }
 
-    /// Stores a node unless it is stored already, which the cache of the last run tells.
+    /// Stores a node, unless the previous run's cache shows that it is stored already.
     pub fn store_node(&mut self, shared: &Shared, node: NodeDraft) -> Result<()> {
         let id = node.id;
-        let kept = shared.nodes.touch(&id) && !shared.settings.missing.contains(&id);
-        if kept && !shared.distrust_cache || !shared.seen.first(&id) {
+        let is_cached = shared.nodes.touch(&id) && !shared.settings.missing.contains(&id);
+        if is_cached && !shared.distrust_cache || !shared.seen.first(&id) {
             return Ok(());
         }
         self.sealer.set_level(shared.settings.levels.content)?;
@@ -107,8 +108,8 @@ impl Sink {
         Ok(())
     }
 
-    /// Opens a node of the parent snapshot, from the cache or from the controllers. A cached blob
-    /// that does not open is as if it were absent.
+    /// Loads a node of the parent snapshot from the cache or from the controllers. A cached blob that cannot be opened
+    /// is ignored.
     pub fn node(&mut self, shared: &Shared, id: ChunkId) -> Result<Node> {
         if let Some(blob) = shared.nodes.get(&id)
             && let Ok(header) = self.opener.open(id, &blob, &mut self.raw)
@@ -118,7 +119,7 @@ impl Sink {
         let blob = shared.remote.fetch(&[id])?.pop().flatten();
         let blob = blob
             .ok_or_else(|| AgentError::Internal(format!("node {id} of the parent snapshot is not stored")))?;
-        // It need not be sent again if it stays as it is, even when the cache has no room for it.
+        // Mark the node as seen, so that it is not sent again if it is unchanged, even when the cache is full.
         shared.seen.first(&id);
         let header = self.opener.open(id, &blob, &mut self.raw)?;
         shared.nodes.put(&id, &[&blob]);

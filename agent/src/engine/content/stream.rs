@@ -29,7 +29,7 @@ pub struct StreamWriter<'w> {
     pub(super) top: Arc<Section>,
 }
 
-/// A stream whose pieces may still be with other workers.
+/// A stream whose pieces other workers may still be storing.
 pub(crate) struct PendingStream {
     path: String,
     state: State,
@@ -119,6 +119,7 @@ impl StreamWriter<'_> {
     }
 }
 
+/// Reads from `input` until `bytes` has `wanted` bytes, observing the rate limit. Returns whether the input ended.
 fn fill(
     shared: &Shared,
     path: &str,
@@ -140,6 +141,7 @@ fn fill(
     Ok(false)
 }
 
+/// Returns the entry of a generated file that only the agent's user can read. Its content is set later.
 pub(crate) fn file_entry(size: u64) -> Entry {
     Entry {
         name: Vec::new(),

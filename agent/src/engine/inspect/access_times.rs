@@ -1,7 +1,8 @@
-//! Reading without moving access times, by which other programs go, and whose writing costs the host.
+//! Opens files without updating their access times. Other programs rely on those times, and updating them costs the
+//! host writes.
 //!
-//! `O_NOATIME` is for the owner of a file and for those with CAP_FOWNER, others get EPERM. So what holds for one file of an
-//! owner holds for all, and only the first of them is opened twice.
+//! `O_NOATIME` requires owning the file or having `CAP_FOWNER`, and fails with `EPERM` otherwise. The result is the
+//! same for all files of one owner, so only the first file of each owner is opened twice.
 
 use holdfast_core::limits::ATIME_OWNERS_MAX;
 use parking_lot::RwLock;
@@ -11,19 +12,19 @@ use rustix::{
 };
 use std::collections::HashSet;
 
-/// Owners whose files may only be read like everybody reads them.
+/// The owners whose files cannot be opened with `O_NOATIME`.
 #[derive(Default)]
 pub(crate) struct AccessTimes(RwLock<HashSet<u32>>);
 
 impl AccessTimes {
-    /// Calls `open` with the flags for something of that owner.
+    /// Calls `open` for a file that belongs to `owner`, adding `O_NOATIME` to `flags` if that is permitted.
     pub fn open<T>(&self, owner: u32, flags: OFlags, open: impl Fn(OFlags) -> Result<T>) -> Result<T> {
         if self.0.read().contains(&owner) {
             return open(flags);
         }
         match open(flags | OFlags::NOATIME) {
             Err(Errno::PERM) => {
-                // What cannot be opened this way either was refused for another reason.
+                // If this fails too, `O_NOATIME` was not the cause, so the owner is not remembered.
                 let opened = open(flags)?;
                 let mut owners = self.0.write();
                 if owners.len() < ATIME_OWNERS_MAX {
@@ -43,11 +44,11 @@ mod tests {
 
     #[test]
     fn what_an_owner_refuses_is_asked_once() {
-        let (times, asked) = (AccessTimes::default(), RefCell::new(Vec::new()));
-        let open = |owner: u32, is_there: bool| {
+        let (times, calls) = (AccessTimes::default(), RefCell::new(Vec::new()));
+        let open = |owner: u32, is_readable: bool| {
             times.open(owner, OFlags::RDONLY, |flags| {
-                asked.borrow_mut().push((owner, flags.contains(OFlags::NOATIME)));
-                if owner == 1 && flags.contains(OFlags::NOATIME) || !is_there {
+                calls.borrow_mut().push((owner, flags.contains(OFlags::NOATIME)));
+                if owner == 1 && flags.contains(OFlags::NOATIME) || !is_readable {
                     Err(Errno::PERM)
                 } else {
                     Ok(())
@@ -65,6 +66,6 @@ mod tests {
             (2, true),
             (2, true),
         ];
-        assert_eq!(*asked.borrow(), expected);
+        assert_eq!(*calls.borrow(), expected);
     }
 }

@@ -1,6 +1,7 @@
-//! What `stat` does not tell of a file: extended attributes and flags; and which names are one file.
+//! Reads the file metadata that `stat` does not return, namely extended attributes and inode flags, and identifies hard
+//! links.
 //!
-//! Read only of what is new or changed: the time of the inode's last change covers all of it.
+//! The metadata is read only for new or changed files, because any change to it updates the inode's ctime.
 
 use crate::{engine::Shared, selection::ROOTS_MAX};
 use holdfast_core::limits::{ATTRIBUTES_LEN_MAX, ROOT_ATTRIBUTES_LEN_MAX, XATTR_VALUE_MAX, XATTRS_MAX};
@@ -18,7 +19,8 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-/// Flags that say how a file is to be treated. Others say how the file system stores it, which is its own affair.
+/// The inode flags that are backed up, which control how a file is treated. The others describe how the file system
+/// stores it.
 const FLAGS_KEPT: IFlags = IFlags::IMMUTABLE
     .union(IFlags::APPEND)
     .union(IFlags::NODUMP)
@@ -28,28 +30,29 @@ const FLAGS_KEPT: IFlags = IFlags::IMMUTABLE
     .union(IFlags::NOCOW)
     .union(IFlags::COMPRESSED);
 
-/// Most bytes of names that Linux lists for one file (XATTR_LIST_MAX).
+/// Maximum total size of the attribute names that Linux lists for one file (`XATTR_LIST_MAX`).
 const XATTR_LIST_MAX: usize = 64 * 1024;
-/// Names or a value that fit here, as nearly all do, cost no allocation.
+/// Size of the stack buffer for a name list or a value. Nearly all fit, which avoids allocating a large buffer.
 const USUAL_LEN: usize = 1024;
-/// Kept free for hard link and flags.
+/// Bytes of an entry's attribute limit that are reserved for its hard link and flags.
 const OTHERS_LEN: usize = 64;
 
-/// Extended attributes of one entry that are longer count as long …
+/// The extended attributes of one entry count as large above this size.
 const LONG: usize = 4 * 1024;
-/// … and of long ones so many bytes are held, in all directories that are being read. What is beyond that is reported.
+/// Maximum bytes of large extended attributes held in memory, across all open directories. Attributes that exceed it
+/// are reported as problems.
 const LONG_HELD_MAX: usize = 16 * 1024 * 1024;
 
-/// How a file is at hand.
+/// A file descriptor from which attributes are read.
 #[derive(Clone, Copy)]
 pub(crate) enum Handle<'f> {
-    /// Open for reading: a file or directory.
+    /// A file or directory that is open for reading.
     Open(BorrowedFd<'f>),
-    /// Only pointed at (`O_PATH`): links, and what must not be opened since that has effects.
+    /// An `O_PATH` descriptor, for symbolic links and for files whose opening has side effects.
     Place(BorrowedFd<'f>),
 }
 
-/// What was found, and what could not be had.
+/// The attributes that were read from a file, and the problems that occurred.
 #[derive(Default)]
 pub(crate) struct Found {
     xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -58,7 +61,7 @@ pub(crate) struct Found {
     problems: usize,
 }
 
-/// Room for the attributes of the trees' own entries, which stand in the root object.
+/// The remaining bytes for the attributes of the trees' root entries, which are stored in the root object.
 pub(crate) struct RootRoom(parking_lot::Mutex<usize>);
 
 impl Default for RootRoom {
@@ -67,35 +70,38 @@ impl Default for RootRoom {
     }
 }
 
-/// Bytes of long extended attributes in directories that are not finished: few file systems keep such, but
-/// where one does, a directory of many could be larger than memory.
+/// The bytes of large extended attributes in unfinished directories. Few file systems support large attributes, but on
+/// those that do, a directory with many of them could exhaust memory.
 #[derive(Default)]
 pub(crate) struct LongHeld(AtomicUsize);
 
 impl LongHeld {
-    /// Bytes that count for an entry.
+    /// Returns the size of an entry's extended attributes if they are large, and 0 otherwise.
     pub fn len(entry: &Entry) -> usize {
         let len = entry
             .attributes
             .as_ref()
-            .map_or(0, |more| more.xattrs.encoded_len());
+            .map_or(0, |attributes| attributes.xattrs.encoded_len());
         if len > LONG { len } else { 0 }
     }
 
-    /// The entry waits for its node.
+    /// Counts an entry that is held until its directory node is built.
     pub fn add(&self, entry: &Entry) {
         self.0.fetch_add(Self::len(entry), Ordering::Relaxed);
     }
 
-    /// The entry is in its node.
+    /// Stops counting an entry once it has been added to its directory node.
     pub fn release(&self, entry: &Entry) {
         let len = Self::len(entry);
         if len > 0 {
-            let less = |held: usize| Some(held.saturating_sub(len));
-            let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+            let subtract = |total: usize| Some(total.saturating_sub(len));
+            let _ = self
+                .0
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
         }
     }
 
+    /// Returns the number of bytes that the next entry's extended attributes may take.
     fn room(&self) -> usize {
         if self.0.load(Ordering::Relaxed) < LONG_HELD_MAX {
             ATTRIBUTES_LEN_MAX - OTHERS_LEN
@@ -106,31 +112,32 @@ impl LongHeld {
 }
 
 impl Found {
-    /// Reads them. `is_tree` says that the entry is a tree's own.
-    pub fn read(shared: &Shared, handle: Handle<'_>, is_tree: bool) -> Self {
-        let mut found = Self::default();
-        if is_tree {
-            found.read_xattrs(handle, &mut shared.root_room.0.lock());
+    /// Reads the attributes of a file. `is_tree_root` is set for the root entry of a tree.
+    pub fn read(shared: &Shared, handle: Handle<'_>, is_tree_root: bool) -> Self {
+        let mut attributes_read = Self::default();
+        if is_tree_root {
+            attributes_read.read_xattrs(handle, &mut shared.root_room.0.lock());
         } else {
-            found.read_xattrs(handle, &mut shared.long_held.room());
+            attributes_read.read_xattrs(handle, &mut shared.long_held.room());
         }
         if let Handle::Open(file) = handle {
-            // Most file systems have no flags; those say so in several ways.
+            // Most file systems have no flags, and they report that with different errors.
             let flags = rustix::fs::ioctl_getflags(file).unwrap_or(IFlags::empty());
-            found.flags = flags.intersection(FLAGS_KEPT).bits();
+            attributes_read.flags = flags.intersection(FLAGS_KEPT).bits();
         }
-        found
+        attributes_read
     }
 
-    fn read_xattrs(&mut self, handle: Handle<'_>, room: &mut usize) {
-        let way = match handle {
+    /// Reads the extended attributes that fit in `budget`, and subtracts their size from it.
+    fn read_xattrs(&mut self, handle: Handle<'_>, budget: &mut usize) {
+        let proc_path = match handle {
             Handle::Open(_) => String::new(),
-            // Its entry in /proc leads to what it points at, be it a link, and nowhere else.
-            Handle::Place(place) => format!("/proc/self/fd/{}", place.as_raw_fd()),
+            // The path in /proc resolves to exactly the descriptor's file, even if that is a symbolic link.
+            Handle::Place(fd) => format!("/proc/self/fd/{}", fd.as_raw_fd()),
         };
         let list = |buffer: &mut [u8]| match handle {
             Handle::Open(file) => rustix::fs::flistxattr(file, buffer),
-            Handle::Place(_) => rustix::fs::listxattr(&way, buffer),
+            Handle::Place(_) => rustix::fs::listxattr(&proc_path, buffer),
         };
         let names = match with_room(XATTR_LIST_MAX, list) {
             Ok(names) => names,
@@ -142,20 +149,20 @@ impl Found {
         for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
             let get = |buffer: &mut [u8]| match handle {
                 Handle::Open(file) => rustix::fs::fgetxattr(file, name, buffer),
-                Handle::Place(_) => rustix::fs::getxattr(&way, name, buffer),
+                Handle::Place(_) => rustix::fs::getxattr(&proc_path, name, buffer),
             };
             match with_room(XATTR_VALUE_MAX, get) {
                 Ok(value) => {
                     let len = Attributes::xattr_len(name, &value);
-                    if len > *room || self.xattrs.len() >= XATTRS_MAX {
+                    if len > *budget || self.xattrs.len() >= XATTRS_MAX {
                         let name = name.escape_ascii();
                         self.add_problem(format!("its extended attribute {name} exceeds the size limit"));
                         continue;
                     }
-                    *room -= len;
+                    *budget -= len;
                     self.xattrs.insert(name.to_vec(), value);
                 }
-                // Gone since it was listed, or kept for someone else.
+                // The attribute was removed after it was listed, or is reserved for another user.
                 Err(Errno::NODATA | Errno::OPNOTSUPP) => {}
                 Err(error) => {
                     let name = name.escape_ascii();
@@ -170,7 +177,7 @@ impl Found {
         self.problem.get_or_insert(problem);
     }
 
-    /// Puts them into the entry; says what could not be had.
+    /// Adds the attributes to the entry. Also returns a description of the problems, if there were any.
     pub fn into_entry(self, shared: &Shared, entry: Entry, stat: &Stat) -> (Entry, Option<String>) {
         let attributes = Attributes {
             xattrs: self.xattrs.into_iter().collect(),
@@ -181,10 +188,11 @@ impl Found {
         note_named(shared, &attributes.xattrs);
         let problem = self.problem.map(|first| match self.problems {
             1 => first,
-            more => format!("{first} (and {} more)", more - 1),
+            count => format!("{first} (and {} more)", count - 1),
         });
         let entry = Entry {
-            // Not taken for unchanged by the next run, which would then pass over what is missing.
+            // Clear the ctime, so that the next run reads the attributes again instead of treating the entry as
+            // unchanged.
             ctime: if problem.is_some() {
                 Timestamp::default()
             } else {
@@ -198,7 +206,7 @@ impl Found {
     }
 }
 
-/// The entry of something unchanged, with the attributes that were recorded before.
+/// Completes the entry of an unchanged file with the attributes that the parent snapshot recorded.
 pub(crate) fn take_over(shared: &Shared, recorded: Option<&Attributes>, entry: Entry, stat: &Stat) -> Entry {
     let hard_link = hard_link(shared, stat);
     if hard_link.is_none() && recorded.is_none() {
@@ -209,7 +217,7 @@ pub(crate) fn take_over(shared: &Shared, recorded: Option<&Attributes>, entry: E
     let entry = Entry {
         attributes: Attributes {
             hard_link,
-            // These are said anew by each run.
+            // Each run sets these itself.
             left_out: None,
             excludes: None,
             ..recorded
@@ -221,15 +229,15 @@ pub(crate) fn take_over(shared: &Shared, recorded: Option<&Attributes>, entry: E
     entry
 }
 
-/// Notes whom access control lists name: they are told by name on other hosts, as owners are.
+/// Records the users and groups in access control lists. Like owners, they are mapped by name on other hosts.
 fn note_named(shared: &Shared, xattrs: &Xattrs) {
     if xattrs.is_empty() {
         return;
     }
-    for (_, list) in xattrs.iter().filter(|(name, _)| name.starts_with(acl::PREFIX)) {
+    for (_, acl_bytes) in xattrs.iter().filter(|(name, _)| name.starts_with(acl::PREFIX)) {
         let mut owners = shared.owners.lock();
-        for named in acl::names(list) {
-            match named {
+        for owner in acl::names(acl_bytes) {
+            match owner {
                 Named::User(id) => owners.0.insert(id),
                 Named::Group(id) => owners.1.insert(id),
             };
@@ -237,42 +245,42 @@ fn note_named(shared: &Shared, xattrs: &Xattrs) {
     }
 }
 
-/// All extended attributes of a directory that is no part of the snapshot. `None` where they cannot be had whole: without its
-/// access control list a mode means something else.
-pub(crate) fn xattrs_above(dir: BorrowedFd<'_>, room: &mut usize) -> Option<Xattrs> {
-    let mut found = Found::default();
-    found.read_xattrs(Handle::Place(dir), room);
-    found
+/// Reads all extended attributes of a directory above a root, which is not itself part of the snapshot. Returns `None`
+/// if any cannot be read, because a mode has a different meaning without its access control list.
+pub(crate) fn xattrs_above(dir: BorrowedFd<'_>, budget: &mut usize) -> Option<Xattrs> {
+    let mut attributes_read = Found::default();
+    attributes_read.read_xattrs(Handle::Place(dir), budget);
+    attributes_read
         .problem
         .is_none()
-        .then(|| found.xattrs.into_iter().collect())
+        .then(|| attributes_read.xattrs.into_iter().collect())
 }
 
-/// Set for one of several names of a file.
+/// Returns the hard link information of a non-directory that has several links.
 pub(crate) fn hard_link(shared: &Shared, stat: &Stat) -> Option<HardLink> {
-    let is_one_of_several = stat.st_nlink > 1 && !FileType::from_raw_mode(stat.st_mode).is_dir();
-    is_one_of_several.then(|| HardLink {
+    let is_linked = stat.st_nlink > 1 && !FileType::from_raw_mode(stat.st_mode).is_dir();
+    is_linked.then(|| HardLink {
         device: device_number(shared, stat.st_dev),
         names: stat.st_nlink,
     })
 }
 
-/// The same in every run for the file systems of the roots, although the kernel may number them anew at
-/// every boot: otherwise all nodes that name hard links would be new.
+/// Returns a device number that is stable across runs for the file systems of the roots. The kernel may renumber
+/// devices at every boot, which would change every node that contains a hard link.
 fn device_number(shared: &Shared, device: u64) -> u64 {
     let roots = &shared.settings.selection.roots;
-    let of_root = roots.iter().position(|root| root.stat.st_dev == device);
-    of_root.map_or_else(|| device.saturating_add(ROOTS_MAX as u64), |at| at as u64)
+    let root_index = roots.iter().position(|root| root.stat.st_dev == device);
+    root_index.map_or_else(|| device.saturating_add(ROOTS_MAX as u64), |index| index as u64)
 }
 
-/// Calls with a small buffer, and again with the largest that can be needed.
+/// Calls `call` with a small buffer and, if that is too small, again with one of `max` bytes.
 fn with_room(
     max: usize,
     call: impl Fn(&mut [u8]) -> rustix::io::Result<usize>,
 ) -> rustix::io::Result<Vec<u8>> {
-    let mut usual = [0; USUAL_LEN];
-    match call(&mut usual) {
-        Ok(len) => Ok(usual[..len].to_vec()),
+    let mut small = [0; USUAL_LEN];
+    match call(&mut small) {
+        Ok(len) => Ok(small[..len].to_vec()),
         Err(Errno::RANGE) => {
             let mut buffer = vec![0; max];
             let len = call(&mut buffer)?;
@@ -310,13 +318,13 @@ mod tests {
 
     #[test]
     fn long_attributes_are_held_up_to_a_bound() {
-        let held = LongHeld::default();
-        let (short, long) = (entry(200), entry(64_000));
-        (0..100_000).for_each(|_| held.add(&short));
-        assert_eq!(held.room(), ATTRIBUTES_LEN_MAX - OTHERS_LEN);
-        (0..300).for_each(|_| held.add(&long));
-        assert_eq!(held.room(), LONG);
-        (0..400).for_each(|_| held.release(&long));
-        assert_eq!(held.room(), ATTRIBUTES_LEN_MAX - OTHERS_LEN);
+        let usage = LongHeld::default();
+        let (small, large) = (entry(200), entry(64_000));
+        (0..100_000).for_each(|_| usage.add(&small));
+        assert_eq!(usage.room(), ATTRIBUTES_LEN_MAX - OTHERS_LEN);
+        (0..300).for_each(|_| usage.add(&large));
+        assert_eq!(usage.room(), LONG);
+        (0..400).for_each(|_| usage.release(&large));
+        assert_eq!(usage.room(), ATTRIBUTES_LEN_MAX - OTHERS_LEN);
     }
 }

@@ -1,12 +1,13 @@
-//! Which holes can be believed: what is passed over as one is in no snapshot.
+//! Decides whether the holes that a file system reports can be trusted. A range that is skipped as a hole is not stored
+//! in the snapshot.
 //!
-//! OpenZFS has told of holes where data was that it had not written to disk yet (issues 15526, fixed in 2.1.14 and 2.2.2,
-//! and 15933, which outlived that). Seen through an NFS server or a container's overlay it is no other. So what changed
-//! lately is read whole, unless its file system is known to look at what is in memory too.
+//! OpenZFS has reported holes for data that it had not yet written to disk (issue 15526, fixed in 2.1.14 and 2.2.2, and
+//! issue 15933, which remained after that fix). The same happens through an NFS server or a container's overlay. A
+//! recently changed file is therefore read in full, unless its file system is known to take cached writes into account.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "the kernel stamps files with this very clock"
+    reason = "the kernel takes file timestamps from this clock"
 )]
 
 use rustix::{
@@ -15,10 +16,11 @@ use rustix::{
     time::{ClockId, clock_gettime},
 };
 
-/// In so many seconds every file system has written down what it was given: ZFS does it each 5, later under load.
+/// Every file system has written a change to disk after this many seconds. ZFS does so every 5 seconds, or later under
+/// load.
 const WRITTEN_AFTER: i64 = 10 * 60;
 
-/// Magic numbers of file systems whose holes are true at any time (linux/magic.h).
+/// Magic numbers (linux/magic.h) of the file systems that always report holes correctly.
 const TRUE_AT_ONCE: &[u64] = &[
     0xef53,      // ext2, ext3, ext4
     0x5846_5342, // XFS
@@ -27,7 +29,7 @@ const TRUE_AT_ONCE: &[u64] = &[
     0xf2f5_2010, // F2FS
 ];
 
-/// Whether nothing but zeros is where the file system says that an open file has holes.
+/// Whether the holes that the file system reports for an open file are certain to contain only zeros.
 pub(crate) fn are_true(file: impl AsFd, stat: &Stat) -> bool {
     let now = clock_gettime(ClockId::RealtimeCoarse).tv_sec;
     is_written(stat, now) || fstatfs(file).is_ok_and(|fs| TRUE_AT_ONCE.contains(&(fs.f_type as u64)))
@@ -46,16 +48,16 @@ mod tests {
         let file = std::fs::File::open("/proc/self/status").unwrap();
         let mut stat = rustix::fs::fstat(&file).unwrap();
         let now = clock_gettime(ClockId::RealtimeCoarse).tv_sec;
-        for (changed, is_true) in [
+        for (ctime, expected) in [
             (now, false),
             (now + 99, false),
             (now - 60, false),
             (now - 3600, true),
         ] {
-            stat.st_ctime = changed;
-            assert_eq!(are_true(&file, &stat), is_true, "{}", now - changed);
+            stat.st_ctime = ctime;
+            assert_eq!(are_true(&file, &stat), expected, "{}", now - ctime);
         }
-        let here = tempfile::tempfile_in("/dev/shm").unwrap();
-        assert!(are_true(&here, &rustix::fs::fstat(&here).unwrap()));
+        let on_tmpfs = tempfile::tempfile_in("/dev/shm").unwrap();
+        assert!(are_true(&on_tmpfs, &rustix::fs::fstat(&on_tmpfs).unwrap()));
     }
 }

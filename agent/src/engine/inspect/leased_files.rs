@@ -1,8 +1,8 @@
-//! Files on which a file server holds a lease for one of its clients.
+//! Retries files on which a file server holds a lease for one of its clients.
 //!
-//! Samba and NFS servers do that, so that clients may keep what they write to themselves for a while. Opening such a file
-//! without waiting fails, and asks the server to give the lease back (`fcntl(2)`, "Leases"): it does once the client has sent
-//! its changes. Until then the file lies here, and the workers go on.
+//! Samba and NFS servers take leases so that their clients can cache writes. A non-blocking open of such a file fails,
+//! and asks the server to release the lease (`fcntl(2)`, "Leases"). The server does so once the client has sent its
+//! changes. Until then the file waits in a queue, and the workers continue with other files.
 
 use crate::engine::{Shared, queue::Task, walk::section::Section};
 use holdfast_core::limits::{LEASE_WAIT, LEASED_SECTIONS_MAX};
@@ -12,10 +12,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Shortest and longest pause before a file is tried again: most servers answer within milliseconds.
+/// Minimum and maximum pause before a file is retried. Most servers release a lease within milliseconds.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
-/// Leaves a leased file for later, unless it has been so `since` too long ago: then it is not left, and the answer is no.
+/// Schedules a retry of a leased file. `since` is when it was first found leased. Returns false, and schedules nothing,
+/// if that was too long ago.
 pub(crate) fn leave_for_later(
     shared: &Shared,
     section: &Arc<Section>,
@@ -32,17 +33,17 @@ pub(crate) fn leave_for_later(
     true
 }
 
-/// A file that is to be opened again.
+/// A leased file that waits to be opened again.
 pub(crate) struct Leased {
     pub section: Arc<Section>,
     pub index: u32,
-    /// When it was first found leased.
+    /// When the file was first found leased.
     pub since: Instant,
     again_at: Instant,
 }
 
 impl Leased {
-    /// A file that was leased just now, and before since then; `None` when that has lasted too long.
+    /// Creates the retry for a file that was just found leased. Returns `None` if it has been leased for too long.
     fn new(section: &Arc<Section>, index: u32, since: Option<Instant>) -> Option<Self> {
         let now = Instant::now();
         let since = since.unwrap_or(now);
@@ -55,23 +56,23 @@ impl Leased {
     }
 }
 
-/// How long a file is left alone that was leased for so long already; `None` when it is to be given up.
+/// Returns the pause before the next attempt after waiting for `waited`, or `None` to give up.
 fn pause_after(waited: Duration) -> Option<Duration> {
     (waited < LEASE_WAIT).then(|| (waited / 2).clamp(PAUSE.0, PAUSE.1))
 }
 
-/// Those that wait.
+/// The files that wait for a retry.
 #[derive(Default)]
 pub(crate) struct LeasedFiles {
-    /// By when they are due, and by number.
+    /// Ordered by retry time, then by sequence number.
     files: BTreeMap<(Instant, u64), Leased>,
     number: u64,
-    /// How many there are of each section, by its address.
+    /// The number of waiting files of each section, keyed by the section's address.
     sections: HashMap<usize, usize>,
 }
 
 impl LeasedFiles {
-    /// Takes a file in, or gives it back when too many sections are held open for such files already.
+    /// Adds a file. Returns it instead if waiting files already keep too many sections open.
     pub fn add(&mut self, file: Leased) -> Option<Leased> {
         let address = Arc::as_ptr(&file.section).addr();
         if !self.sections.contains_key(&address) && self.sections.len() >= LEASED_SECTIONS_MAX {
@@ -83,13 +84,13 @@ impl LeasedFiles {
         None
     }
 
-    /// When the next one is due.
+    /// Returns the time of the next retry.
     pub fn next_at(&self) -> Option<Instant> {
         let ((at, _), _) = self.files.first_key_value()?;
         Some(*at)
     }
 
-    /// One that is due.
+    /// Removes and returns a file whose retry is due.
     pub fn take_due(&mut self) -> Option<Leased> {
         let next = self.files.first_entry()?;
         if next.get().again_at > Instant::now() {

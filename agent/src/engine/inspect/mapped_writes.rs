@@ -1,12 +1,14 @@
-//! Files that programs change through shared memory mappings: some databases, key-value stores, the journal of systemd.
+//! Detects files that may be changed through shared memory mappings, as some databases, key-value stores and the
+//! systemd journal do.
 //!
-//! The kernel stamps such a file when a page of it is written to that was clean, and not again before that page has gone to the
-//! disk, half a minute later. What is written in between changes the file after it was read, and no time tells. So all pages
-//! go to the disk before the walk begins; a file that was changed after that is read again by the next run.
+//! The kernel updates such a file's timestamps when a clean page is written to, but not again until that page has been
+//! written back, about half a minute later. A write in between can change the file after it was read without changing
+//! any timestamp. The file systems are therefore synced before the walk starts, and the next run reads every file again
+//! that changed after the sync.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "the kernel stamps files with this very clock"
+    reason = "the kernel takes file timestamps from this clock"
 )]
 
 use crate::selection::Selection;
@@ -17,37 +19,37 @@ use rustix::{
 };
 use std::collections::BTreeSet;
 
-/// Looks at the clock that stamps files, a millisecond apart; it moves each 10 ms at the latest.
+/// Maximum number of polls of the file timestamp clock, 1 ms apart. That clock advances at least every 10 ms.
 const LOOKS: usize = 20;
 const LOOK_PAUSE: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 1_000_000,
 };
 
-/// A moment after all changes until now, and before the stamps of all that follow once it returns: files are stamped by a clock
-/// that lags behind.
+/// Returns a time that is later than all changes so far, and earlier than the timestamp of any change after the call.
+/// It waits, because file timestamps come from a coarse clock that lags behind.
 fn moment() -> Timespec {
-    let moment = clock_gettime(ClockId::Realtime);
+    let boundary = clock_gettime(ClockId::Realtime);
     for _ in 0..LOOKS {
-        if clock_gettime(ClockId::RealtimeCoarse) > moment {
+        if clock_gettime(ClockId::RealtimeCoarse) > boundary {
             break;
         }
         let _ = nanosleep(&LOOK_PAUSE);
     }
-    moment
+    boundary
 }
 
-/// Since when changes may be hidden.
+/// The time at which the file systems were synced. A file that changed after it may change again undetected.
 pub(crate) struct Flushed(Option<Timespec>);
 
 impl Flushed {
-    /// Writes down what the roots' file systems hold in memory.
+    /// Writes the cached changes of the roots' file systems to disk.
     pub fn begin(selection: &Selection) -> Self {
         let since = moment();
-        let mut done = BTreeSet::new();
+        let mut synced_devices = BTreeSet::new();
         let roots = selection.roots.iter().filter(|root| !root.rules.is_live());
         for root in roots {
-            if !done.insert(root.stat.st_dev) {
+            if !synced_devices.insert(root.stat.st_dev) {
                 continue;
             }
             if let Err(error) = syncfs(&root.dir) {
@@ -55,13 +57,13 @@ impl Flushed {
                 return Self(None);
             }
         }
-        Self((!done.is_empty()).then_some(since))
+        Self((!synced_devices.is_empty()).then_some(since))
     }
 
-    /// Whether a file may change without another ctime.
-    pub fn may_hide_changes(&self, of: &Stat) -> bool {
+    /// Whether a file may change without getting a new ctime.
+    pub fn may_hide_changes(&self, stat: &Stat) -> bool {
         self.0
-            .is_some_and(|since| (of.st_ctime, of.st_ctime_nsec as i64) >= (since.tv_sec, since.tv_nsec))
+            .is_some_and(|since| (stat.st_ctime, stat.st_ctime_nsec as i64) >= (since.tv_sec, since.tv_nsec))
     }
 }
 
@@ -78,9 +80,9 @@ mod tests {
         };
         for _ in 0..30 {
             let before = file("before");
-            let flushed = Flushed(Some(moment()));
-            assert!(!flushed.may_hide_changes(&before));
-            assert!(flushed.may_hide_changes(&file("after")));
+            let sync_point = Flushed(Some(moment()));
+            assert!(!sync_point.may_hide_changes(&before));
+            assert!(sync_point.may_hide_changes(&file("after")));
         }
     }
 }

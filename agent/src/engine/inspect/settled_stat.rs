@@ -1,13 +1,14 @@
-//! A file's attributes, looked at only once the clock has left the tick of its last change.
+//! Takes a file's `stat` only after the clock has passed the tick of the file's last change. The file is then called
+//! settled.
 //!
-//! The kernel stamps changes with a clock that moves in ticks of some milliseconds, and file systems round that down: FAT to two
-//! seconds, HFS+ and old ext3 to one, exFAT to 10 ms; a file server tells what its own disk keeps. A file that was changed,
-//! read, and changed again within one tick would look to the next run as it was read. Whatever is done to a file after such
-//! a look gets a later ctime.
+//! The kernel timestamps changes with a clock that advances in ticks of a few milliseconds, and file systems round the
+//! result down: FAT to two seconds, HFS+ and old ext3 to one second, exFAT to 10 ms. A file server reports the
+//! precision of its own disk. If a file were changed, read and changed again within one tick, the next run would take
+//! it for unchanged. Any change to a settled file gets a later ctime.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "the kernel stamps files with this very clock"
+    reason = "the kernel takes file timestamps from this clock"
 )]
 
 use rustix::{
@@ -17,29 +18,30 @@ use rustix::{
 };
 use std::time::{Duration, Instant};
 
-/// How often the clock is looked at while it stands.
+/// How often the clock is polled while waiting for its next tick.
 const LOOK: Duration = Duration::from_millis(1);
-/// Longest wait for the clock's next tick, which is 10 ms away at most, beside the file system's: a file that is written all the time
-/// is never settled.
+/// Maximum wait in addition to the file system's granularity. The kernel's next tick is at most 10 ms away, but a file
+/// that is written continuously never settles.
 const PATIENCE: Duration = Duration::from_millis(25);
-/// A stamp that is further ahead of the clock was made before somebody set that back.
+/// A timestamp that is further in the future than this was taken before the clock was set back.
 const AHEAD_MAX: Duration = Duration::from_secs(1);
 
-/// How long ago the last change of a file must be that is looked at without waiting. Longer than a tick: the kernel stamps
-/// a change before it copies the bytes, and a writer that is held up in between changes the file without a new stamp.
+/// Minimum age of the last change for a file to count as settled without waiting. It is longer than a tick, because the
+/// kernel sets the timestamp before it copies the data: a writer that stalls in between changes the file without a new
+/// timestamp.
 const QUIET: Duration = Duration::from_secs(2);
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
-/// What `fstat` says of a file.
+/// The result of `fstat`, and whether the file was settled at that time.
 pub(crate) struct Look {
     pub stat: Stat,
-    /// Any later change will show.
+    /// Whether any later change will update the ctime.
     pub is_settled: bool,
 }
 
 impl Look {
-    /// Without waiting, for files that change all the time and are simply read again by the next run.
+    /// Calls `fstat` without waiting. For files that change continuously, which the next run simply reads again.
     pub fn at_once(fd: impl AsFd) -> rustix::io::Result<Self> {
         let now = clock_gettime(ClockId::RealtimeCoarse);
         let stat = rustix::fs::fstat(&fd)?;
@@ -49,27 +51,28 @@ impl Look {
         })
     }
 
-    /// Waits, within bounds, until the last change is not of this tick.
+    /// Calls `fstat` until the tick of the last change has passed, or the wait times out.
     pub fn at(fd: impl AsFd) -> rustix::io::Result<Self> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            // Before the look, as the clock is: a thread that is held up in between must not give up on what it saw
-            // before. What changes the file after the look is stamped with this tick or a later one.
-            let waited = began.elapsed();
+            // Read the elapsed time and the clock before `fstat`. A thread that stalls in between then does not give up
+            // because of an outdated result, and any change after `fstat` gets this tick or a later one.
+            let waited = started.elapsed();
             let now = clock_gettime(ClockId::RealtimeCoarse);
             let stat = rustix::fs::fstat(&fd)?;
             let is_settled = is_over(&stat, now);
             if is_settled || waited >= tick(&stat) + PATIENCE {
                 return Ok(Self { stat, is_settled });
             }
-            // A worker is a thread of its own, which nobody unparks.
+            // Workers are dedicated threads that are never unparked, so this acts as a sleep.
             std::thread::park_timeout(LOOK);
         }
     }
 }
 
-/// Longest time in which the file system gives changes the same stamp, by the form of this one: even seconds, seconds, or as many zeros as
-/// it ends in. Where the form comes by chance, it costs a short wait for what changed just now.
+/// Infers the file system's timestamp granularity from the ctime: two seconds for an even second, one second for an odd
+/// one, and otherwise from the trailing zeros of the fraction. If the value is round by chance, the only cost is a
+/// short wait for a file that has just changed.
 fn tick(stat: &Stat) -> Duration {
     match stat.st_ctime_nsec as u32 {
         0 if stat.st_ctime % 2 == 0 => Duration::from_secs(2),
@@ -84,20 +87,20 @@ fn tick(stat: &Stat) -> Duration {
     }
 }
 
-/// Whether the last change is long over.
+/// Whether the last change is older than the quiet period.
 fn is_quiet(stat: &Stat, now: Timespec) -> bool {
     nanos(now) - changed_at(stat) > QUIET.as_nanos() as i128
 }
 
-/// Whether the tick of the file's last change is over. A tick that is far ahead was stamped by a clock that was set
-/// back since: that very tick does not come again in time to hide a change.
+/// Whether the tick of the file's last change has passed. A tick far in the future also counts: the clock was set back
+/// since, and will not reach that tick soon enough to hide a change.
 fn is_over(stat: &Stat, now: Timespec) -> bool {
     let (changed, now) = (changed_at(stat), nanos(now));
     let tick = tick(stat).as_nanos() as i128;
     now >= changed + tick || changed - now > tick + AHEAD_MAX.as_nanos() as i128
 }
 
-/// Since 1970.
+/// Returns the ctime in nanoseconds since 1970.
 fn changed_at(stat: &Stat) -> i128 {
     i128::from(stat.st_ctime) * NANOS_PER_SECOND + i128::from(stat.st_ctime_nsec)
 }
@@ -127,12 +130,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for _ in 0..50 {
             write(file.path(), b"one");
-            let seen = Look::at(file.as_file()).unwrap();
+            let before = Look::at(file.as_file()).unwrap();
             write(file.path(), b"two");
             let after = file.as_file().metadata().unwrap();
-            assert!(seen.is_settled);
+            assert!(before.is_settled);
             assert_ne!(
-                (seen.stat.st_ctime, seen.stat.st_ctime_nsec as i64),
+                (before.stat.st_ctime, before.stat.st_ctime_nsec as i64),
                 (after.ctime(), after.ctime_nsec())
             );
         }
@@ -168,7 +171,7 @@ mod tests {
     fn what_a_file_system_rounds_off_is_waited_out_and_clocks_far_ahead_are_not() {
         let file = tempfile::tempfile().unwrap();
         let mut stat = rustix::fs::fstat(&file).unwrap();
-        for (last_change, same_until, over_at) in [
+        for (last_change, tick_end, next_tick) in [
             ((100, 501), (100, 501), (100, 502)),
             // exFAT
             ((100, 120_000_000), (100, 129_999_999), (100, 130_000_000)),
@@ -177,12 +180,15 @@ mod tests {
             ((100, 0), (101, 999_999_999), (102, 0)),
         ] {
             (stat.st_ctime, stat.st_ctime_nsec) = (last_change.0, last_change.1 as _);
-            let is_over_at = |(tv_sec, tv_nsec)| is_over(&stat, Timespec { tv_sec, tv_nsec });
+            let has_passed_at = |(tv_sec, tv_nsec)| is_over(&stat, Timespec { tv_sec, tv_nsec });
             assert!(
-                !is_over_at(last_change) && !is_over_at(same_until),
+                !has_passed_at(last_change) && !has_passed_at(tick_end),
                 "{last_change:?}"
             );
-            assert!(is_over_at(over_at) && is_over_at((90, 0)), "{last_change:?}");
+            assert!(
+                has_passed_at(next_tick) && has_passed_at((90, 0)),
+                "{last_change:?}"
+            );
         }
     }
 }

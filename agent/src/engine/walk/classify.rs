@@ -1,4 +1,5 @@
-//! What to do with each name of a section: taken over from the parent snapshot, looked at here, or handed out.
+//! Decides for each name in a section whether to reuse its entry from the parent snapshot, to read it immediately, or
+//! to queue a task for it.
 
 use super::{
     directory::{Directory, Slot},
@@ -30,17 +31,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Stands for the node of a directory that the parent snapshot does not have.
+/// Placeholder for the node of a directory that is not in the parent snapshot.
 pub(super) const NO_NODE: ChunkId = ChunkId([0; 32]);
 
-/// Goes through some names of one directory.
+/// Classifies the names of one section of a directory.
 pub(super) struct Classifier<'c> {
     shared: &'c Shared,
     directory: &'c Directory,
     dir: &'c OwnedFd,
     path: PathBuf,
     tasks: Tasks,
-    /// Owner and group that were noted last: most entries have those of their neighbour.
+    /// The owner and group that were recorded last. Most entries have the same ones as their neighbour.
     owner: Option<(u32, u32)>,
 }
 
@@ -56,7 +57,7 @@ impl<'c> Classifier<'c> {
         }
     }
 
-    /// The entries to keep, perhaps still to be filled by tasks.
+    /// Returns the entries to keep, and the tasks that must still complete some of them.
     pub fn classify(
         mut self,
         sink: &mut Sink,
@@ -64,13 +65,13 @@ impl<'c> Classifier<'c> {
         range: Range<usize>,
     ) -> Result<(Vec<Slot>, Tasks)> {
         let shared = self.shared;
-        let mut before = OldEntries::new(self.directory.previous);
+        let mut parent_entries = OldEntries::new(self.directory.previous);
         let mut slots = Vec::with_capacity(range.len());
-        for (name, tag) in range.filter_map(|at| names.get(at)) {
+        for (name, tag) in range.filter_map(|index| names.get(index)) {
             let is_dir = (tag != KIND_UNKNOWN).then_some(tag == IS_DIR);
-            // Before anything is asked of what has the name: it may refuse, or never answer.
-            let known = is_dir.and_then(|is_dir| self.fate_by_name(name, is_dir));
-            if known == Some(Fate::Leave) {
+            // Apply excludes before `stat`, which can fail or hang on a network mount.
+            let name_action = is_dir.and_then(|is_dir| self.fate_by_name(name, is_dir));
+            if name_action == Some(Fate::Leave) {
                 add(&shared.stats.skipped, 1);
                 continue;
             }
@@ -96,11 +97,11 @@ impl<'c> Classifier<'c> {
                     continue;
                 }
             };
-            let same_name = before.take(shared, sink, name)?;
+            let previous = parent_entries.take(shared, sink, name)?;
             let kind = FileType::from_raw_mode(stat.st_mode);
-            let known = known.filter(|_| is_dir == Some(kind.is_dir()));
-            let fate = known.unwrap_or_else(|| self.fate(name, kind));
-            if let Some(entry) = self.entry(name, &stat, fate, same_name, slots.len() as u32) {
+            let name_action = name_action.filter(|_| is_dir == Some(kind.is_dir()));
+            let action = name_action.unwrap_or_else(|| self.fate(name, kind));
+            if let Some(entry) = self.entry(name, &stat, action, previous, slots.len() as u32) {
                 slots.push(Some(entry));
             }
         }
@@ -111,7 +112,7 @@ impl<'c> Classifier<'c> {
         self.path.join(OsStr::from_bytes(name))
     }
 
-    /// What becomes of a name, if its rules need not know what has it.
+    /// The action for an entry, if the rules can decide from its name alone.
     fn fate_by_name(&self, name: &[u8], is_dir: bool) -> Option<Fate> {
         let rules = &self.shared.settings.selection.roots[self.directory.root].rules;
         if rules.is_empty() {
@@ -120,17 +121,17 @@ impl<'c> Classifier<'c> {
         rules.fate_by_name(|| self.path_of(name), is_dir)
     }
 
-    /// What to keep of a directory that another file system is mounted on, if one is and it is left out.
+    /// Returns an empty directory entry if `name` is a mount point that is skipped.
     fn mounted(&mut self, name: &[u8]) -> Option<Entry> {
         let (shared, directory) = (self.shared, self.directory);
         let selection = &shared.settings.selection;
-        let why = selection.mounted(directory.root, || self.path_of(name))?;
+        let reason = selection.mounted(directory.root, || self.path_of(name))?;
         let path = self.path_of(name);
         let (entry, problem) = entry_of_mount(self.dir, directory.dev, name)?;
         if let Some(problem) = problem {
             directory.report_flaw(shared, &path, &problem.to_string());
         }
-        let entry = left_out::emptied(shared, directory, &path, entry, why);
+        let entry = left_out::emptied(shared, directory, &path, entry, reason);
         self.note_owner(&entry);
         Some(entry)
     }
@@ -143,17 +144,17 @@ impl<'c> Classifier<'c> {
         rules.fate(&self.path_of(name), kind, self.dir)
     }
 
-    /// What to do with one name: an entry to keep (perhaps still to be filled by a task), or nothing.
+    /// Builds the entry for one name, which a task may still have to complete. Returns `None` if the name is skipped.
     fn entry(
         &mut self,
         name: &[u8],
         stat: &Stat,
-        fate: Fate,
-        before: Option<Entry>,
+        action: Fate,
+        previous: Option<Entry>,
         index: u32,
     ) -> Option<Entry> {
         let kind = FileType::from_raw_mode(stat.st_mode);
-        match fate {
+        match action {
             Fate::Take => {}
             Fate::Empty => {
                 let entry = self.emptied(name, stat);
@@ -166,13 +167,13 @@ impl<'c> Classifier<'c> {
             }
         }
         let entry = match kind {
-            FileType::RegularFile => self.file(name, stat, before, index),
-            FileType::Directory => self.subdirectory(name, stat, before.as_ref(), index)?,
+            FileType::RegularFile => self.file(name, stat, previous, index),
+            FileType::Directory => self.subdirectory(name, stat, previous.as_ref(), index)?,
             FileType::Symlink => {
                 let target = Vec::new();
                 let entry = entry_of(name.to_vec(), stat, EntryKind::Symlink { target });
-                let entry = self.special(entry, stat, before.as_ref())?;
-                self.check_link(&entry, before.as_ref());
+                let entry = self.special(entry, stat, previous.as_ref())?;
+                self.check_link(&entry, previous.as_ref());
                 add(&self.shared.stats.symlinks, 1);
                 entry
             }
@@ -184,7 +185,7 @@ impl<'c> Classifier<'c> {
                     _ => EntryKind::Fifo,
                 };
                 let entry = entry_of(name.to_vec(), stat, entry_kind);
-                let entry = self.special(entry, stat, before.as_ref())?;
+                let entry = self.special(entry, stat, previous.as_ref())?;
                 add(&self.shared.stats.others, 1);
                 entry
             }
@@ -197,36 +198,38 @@ impl<'c> Classifier<'c> {
         Some(entry)
     }
 
-    /// An empty directory in the place of whatever is there; of a link's permissions it takes its root's.
+    /// Returns an empty directory entry that replaces the actual file. If that is not a directory, such as a link, the
+    /// entry gets the root's permissions.
     fn emptied(&self, name: &[u8], stat: &Stat) -> Entry {
         add(&self.shared.stats.dirs, 1);
         let entry = entry_of(name.to_vec(), stat, empty_dir(self.shared));
         let root = &self.shared.settings.selection.roots[self.directory.root];
-        let of = if FileType::from_raw_mode(stat.st_mode).is_dir() {
+        let mode_source = if FileType::from_raw_mode(stat.st_mode).is_dir() {
             stat
         } else {
             &root.stat
         };
         Entry {
-            mode: of.st_mode & 0o7777,
+            mode: mode_source.st_mode & 0o7777,
             ..entry
         }
     }
 
-    /// A regular file: as it was recorded before, or to be read.
-    fn file(&mut self, name: &[u8], stat: &Stat, before: Option<Entry>, index: u32) -> Entry {
+    /// Builds the entry of a regular file. An unchanged file reuses its previous entry; any other is queued for
+    /// reading.
+    fn file(&mut self, name: &[u8], stat: &Stat, previous: Option<Entry>, index: u32) -> Entry {
         let shared = self.shared;
-        let is_kept = before
+        let is_reused = previous
             .as_ref()
-            .is_some_and(|before| is_unchanged(shared, before, stat));
+            .is_some_and(|previous| is_unchanged(shared, previous, stat));
         let rules = &shared.settings.selection.roots[self.directory.root].rules;
-        (shared.density).count(Method::of_file(rules, name), stat.st_size as u64, is_kept);
-        let (name, kind, recorded) = match before {
-            Some(before) => (before.name, Some(before.kind), before.attributes),
+        (shared.density).count(Method::of_file(rules, name), stat.st_size as u64, is_reused);
+        let (name, kind, recorded) = match previous {
+            Some(previous) => (previous.name, Some(previous.kind), previous.attributes),
             None => (name.to_vec(), None, None),
         };
         let entry = entry_of(name, stat, file_kind(stat, kind));
-        if !is_kept {
+        if !is_reused {
             self.tasks.files.push((index, entry.size()));
             return entry;
         }
@@ -236,20 +239,20 @@ impl<'c> Classifier<'c> {
         take_over(shared, recorded.as_deref(), entry, stat)
     }
 
-    /// A directory: to be listed, or kept without what is in it.
+    /// Builds the entry of a subdirectory, and queues it for listing unless its content is skipped.
     fn subdirectory(
         &mut self,
         name: &[u8],
         stat: &Stat,
-        before: Option<&Entry>,
+        previous: Option<&Entry>,
         index: u32,
     ) -> Option<Entry> {
         let (shared, directory) = (self.shared, self.directory);
         let path = self.path_of(name);
         let selection = &shared.settings.selection;
-        if let Some(why) = selection.left_out(self.dir, directory.dev, name, stat) {
+        if let Some(reason) = selection.left_out(self.dir, directory.dev, name, stat) {
             let entry = entry_of(name.to_vec(), stat, empty_dir(shared));
-            return Some(left_out::emptied(shared, directory, &path, entry, why));
+            return Some(left_out::emptied(shared, directory, &path, entry, reason));
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;
         let dir = match open_beneath(self.dir, Path::new(OsStr::from_bytes(name)), flags) {
@@ -267,73 +270,75 @@ impl<'c> Classifier<'c> {
             directory.report(shared, &path, "nested too deeply");
             return None;
         }
-        // What was mounted when it was opened, by an automounter or a client of NFS 4, is another directory than the one that was
-        // looked at, and left out like any other mount.
+        // An automounter or an NFS 4 client may have mounted a file system when the directory was opened. The open
+        // directory then differs from the one that `stat` described, and is skipped like any other mount.
         let mounted = rustix::fs::fstat(&dir).ok();
         let mounted = mounted.filter(|mounted| mounted.st_dev != stat.st_dev);
         if let Some(mounted) = &mounted
-            && let Some(why) = selection.left_out(self.dir, directory.dev, name, mounted)
+            && let Some(reason) = selection.left_out(self.dir, directory.dev, name, mounted)
         {
             let entry = entry_of(name.to_vec(), mounted, empty_dir(shared));
-            return Some(left_out::emptied(shared, directory, &path, entry, why));
+            return Some(left_out::emptied(shared, directory, &path, entry, reason));
         }
         let stat = mounted.as_ref().unwrap_or(stat);
         self.tasks.dirs.push((index, stat.st_dev));
-        let mut kind = pending_dir(before.map(|before| &before.kind));
-        if let (Some(before), EntryKind::Dir { files, .. }) = (before, &mut kind)
+        let mut kind = pending_dir(previous.map(|previous| &previous.kind));
+        if let (Some(previous), EntryKind::Dir { files, .. }) = (previous, &mut kind)
             && shared.settings.is_parent_of_here
         {
-            *files = files_of_disk(before, stat);
+            *files = files_of_disk(previous, stat);
         }
         let entry = entry_of(name.to_vec(), stat, kind);
-        Some(self.with_attributes(&path, entry, stat, before, &dir))
+        Some(self.with_attributes(&path, entry, stat, previous, &dir))
     }
 
-    /// A directory's attributes: those recorded before, unless it changed since.
+    /// Adds a directory's attributes to its entry. The previous ones are reused unless the directory has changed.
     fn with_attributes(
         &self,
         path: &Path,
         entry: Entry,
         stat: &Stat,
-        before: Option<&Entry>,
+        previous: Option<&Entry>,
         dir: &OwnedFd,
     ) -> Entry {
-        // Of what was left out they were not read.
-        let before = before.filter(|before| before.left_out().is_none());
-        match before.filter(|before| is_same_inode(self.shared, before, stat)) {
-            Some(before) if matches!(before.kind, EntryKind::Dir { .. }) => {
-                take_over(self.shared, before.attributes.as_deref(), entry, stat)
+        // The attributes of a skipped directory were never read.
+        let previous = previous.filter(|previous| previous.left_out().is_none());
+        match previous.filter(|previous| is_same_inode(self.shared, previous, stat)) {
+            Some(previous) if matches!(previous.kind, EntryKind::Dir { .. }) => {
+                take_over(self.shared, previous.attributes.as_deref(), entry, stat)
             }
             _ => {
-                let found = Found::read(self.shared, Handle::Open(dir.as_fd()), false);
-                self.directory.with_found(self.shared, path, entry, stat, found)
+                let attributes = Found::read(self.shared, Handle::Open(dir.as_fd()), false);
+                self.directory
+                    .with_found(self.shared, path, entry, stat, attributes)
             }
         }
     }
 
-    /// A link, fifo or device, a link still without its target: as it was recorded before, or looked at.
-    fn special(&self, mut entry: Entry, stat: &Stat, before: Option<&Entry>) -> Option<Entry> {
+    /// Completes the entry of a symbolic link, FIFO or device with its attributes and link target. The previous ones
+    /// are reused unless the file has changed.
+    fn special(&self, mut entry: Entry, stat: &Stat, previous: Option<&Entry>) -> Option<Entry> {
         let (shared, directory) = (self.shared, self.directory);
         let is_link = matches!(entry.kind, EntryKind::Symlink { .. });
-        if let Some(before) = before.filter(|before| is_same_inode(shared, before, stat)) {
-            if is_link && matches!(before.kind, EntryKind::Symlink { .. }) {
-                entry.kind = before.kind.clone();
+        if let Some(previous) = previous.filter(|previous| is_same_inode(shared, previous, stat)) {
+            if is_link && matches!(previous.kind, EntryKind::Symlink { .. }) {
+                entry.kind = previous.kind.clone();
             }
-            if entry.kind == before.kind {
-                return Some(take_over(shared, before.attributes.as_deref(), entry, stat));
+            if entry.kind == previous.kind {
+                return Some(take_over(shared, previous.attributes.as_deref(), entry, stat));
             }
         }
         let path = self.path_of(&entry.name);
         let name = Path::new(OsStr::from_bytes(&entry.name));
-        let looked = open_beneath(self.dir, name, OFlags::PATH).and_then(|place| {
+        let result = open_beneath(self.dir, name, OFlags::PATH).and_then(|path_fd| {
             if is_link {
-                let target = rustix::fs::readlinkat(&place, c"", Vec::new())?.into_bytes();
+                let target = rustix::fs::readlinkat(&path_fd, c"", Vec::new())?.into_bytes();
                 entry.kind = EntryKind::Symlink { target };
             }
-            Ok(Found::read(shared, Handle::Place(place.as_fd()), false))
+            Ok(Found::read(shared, Handle::Place(path_fd.as_fd()), false))
         });
-        match looked {
-            Ok(found) => Some(directory.with_found(shared, &path, entry, stat, found)),
+        match result {
+            Ok(attributes) => Some(directory.with_found(shared, &path, entry, stat, attributes)),
             Err(rustix::io::Errno::NOENT) => {
                 add(&shared.stats.files_vanished, 1);
                 None
@@ -345,11 +350,12 @@ impl<'c> Classifier<'c> {
         }
     }
 
-    /// Reports a link behind which there is a part of what is backed up: the snapshot holds the link alone.
-    fn check_link(&self, entry: &Entry, before: Option<&Entry>) {
+    /// Reports a symbolic link whose target holds data that belongs in the backup, because the snapshot contains only
+    /// the link.
+    fn check_link(&self, entry: &Entry, previous: Option<&Entry>) {
         let path = self.path_of(&entry.name);
         if let (EntryKind::Symlink { target }, Some(EntryKind::Dir { files: had @ 1.., .. })) =
-            (&entry.kind, before.map(|before| &before.kind))
+            (&entry.kind, previous.map(|previous| &previous.kind))
         {
             let reason = format!(
                 "at the last backup this was a directory with {had}; it is now a symbolic link to {}, which is \
@@ -383,15 +389,16 @@ impl<'c> Classifier<'c> {
     }
 }
 
-/// Same size, times, inode and kind: not read again, unless the controllers lost some of it.
-fn is_unchanged(shared: &Shared, before: &Entry, now: &Stat) -> bool {
-    let EntryKind::File { size, content, .. } = &before.kind else {
+/// Whether a file need not be read again: its size, times, inode and kind are the same, and the controllers have lost
+/// none of its chunks.
+fn is_unchanged(shared: &Shared, previous: &Entry, stat: &Stat) -> bool {
+    let EntryKind::File { size, content, .. } = &previous.kind else {
         return false;
     };
     let missing = &shared.settings.missing;
-    *size == now.st_size as u64
-        && is_same_inode(shared, before, now)
-        && !before.changed_while_read
+    *size == stat.st_size as u64
+        && is_same_inode(shared, previous, stat)
+        && !previous.changed_while_read
         && (missing.is_empty()
             || match content {
                 Content::Inline(chunks) => !chunks.iter().any(|chunk| missing.contains(&chunk.id)),
@@ -399,17 +406,18 @@ fn is_unchanged(shared: &Shared, before: &Entry, now: &Stat) -> bool {
             })
 }
 
-/// Not changed since, whatever it is.
-fn is_same_inode(shared: &Shared, before: &Entry, now: &Stat) -> bool {
+/// Whether a file of any kind has the same inode number, mtime and ctime as in the parent snapshot.
+fn is_same_inode(shared: &Shared, previous: &Entry, stat: &Stat) -> bool {
     shared.settings.is_parent_of_here
-        && before.mtime == mtime(now)
-        && before.ctime == ctime(now)
-        && before.inode == now.st_ino
+        && previous.mtime == mtime(stat)
+        && previous.ctime == ctime(stat)
+        && previous.inode == stat.st_ino
 }
 
-/// A directory whose node is not known yet; until it is finished it holds its last version's, if there was one.
-pub(super) fn pending_dir(before: Option<&EntryKind>) -> EntryKind {
-    let node = match before {
+/// Returns the kind of a directory whose node is not known yet. Until the directory is finished, it refers to the node
+/// of its previous version, if there is one.
+pub(super) fn pending_dir(previous: Option<&EntryKind>) -> EntryKind {
+    let node = match previous {
         Some(EntryKind::Dir { node, .. }) => *node,
         _ => NO_NODE,
     };
@@ -420,14 +428,15 @@ pub(super) fn pending_dir(before: Option<&EntryKind>) -> EntryKind {
     }
 }
 
-/// Inodes of the uppermost directories of file systems: FAT and exFAT, ext4, F2FS, NTFS, ZFS, XFS, Btrfs.
+/// The inode numbers of file system root directories: FAT and exFAT, ext4, F2FS, NTFS, ZFS, XFS, Btrfs.
 const TOP_INODES: &[u64] = &[1, 2, 3, 5, 34, 64, 96, 128, 256];
 
-/// How many files were in a directory on which a disk was mounted then and is not now.
-fn files_of_disk(before: &Entry, now: &Stat) -> u64 {
-    match before.kind {
+/// Returns the previous file count of a directory that was a mount point in the parent snapshot and no longer is one,
+/// and 0 otherwise.
+fn files_of_disk(previous: &Entry, stat: &Stat) -> u64 {
+    match previous.kind {
         EntryKind::Dir { files, .. }
-            if TOP_INODES.contains(&before.inode) && !TOP_INODES.contains(&now.st_ino) =>
+            if TOP_INODES.contains(&previous.inode) && !TOP_INODES.contains(&stat.st_ino) =>
         {
             files
         }
@@ -435,15 +444,15 @@ fn files_of_disk(before: &Entry, now: &Stat) -> u64 {
     }
 }
 
-/// A directory that is left out or could not be read: kept, without what is in it.
+/// Returns the kind of a directory that is stored without content, because it is skipped or unreadable.
 fn empty_dir(shared: &Shared) -> EntryKind {
     shared.empty_dir.clone()
 }
 
-/// A regular file whose content is not known yet: it holds its last version's, which the new one is compared
-/// with, and is cut as that was.
-pub(super) fn file_kind(stat: &Stat, before: Option<EntryKind>) -> EntryKind {
-    let (strategy, content) = match before {
+/// Returns the kind of a regular file whose content is not known yet. It carries the content of the previous version
+/// for comparison, and that version's chunking strategy.
+pub(super) fn file_kind(stat: &Stat, previous: Option<EntryKind>) -> EntryKind {
+    let (strategy, content) = match previous {
         Some(EntryKind::File {
             strategy, content, ..
         }) => (strategy, content),
@@ -473,19 +482,19 @@ fn ctime(stat: &Stat) -> Timestamp {
     }
 }
 
-/// The entry of a file that was read. One that changed meanwhile is marked; one whose changes may not show is only kept from
-/// being taken for unchanged by the next run.
+/// Builds the entry of a file that was read. A file that changed during the read is marked. A file that may change
+/// without a new timestamp only has its ctime cleared, so that the next run reads it again.
 pub(crate) fn entry_read(
     name: Vec<u8>,
     stat: &Stat,
     kind: EntryKind,
     changed_while_read: bool,
-    may_change_unseen: bool,
+    may_change_undetected: bool,
 ) -> Entry {
     let entry = entry_of(name, stat, kind);
     Entry {
         changed_while_read,
-        ctime: if may_change_unseen {
+        ctime: if may_change_undetected {
             Timestamp::default()
         } else {
             entry.ctime
@@ -494,7 +503,7 @@ pub(crate) fn entry_read(
     }
 }
 
-/// Attributes as the file system gave them.
+/// Builds an entry from the result of `stat`.
 pub(crate) fn entry_of(name: Vec<u8>, stat: &Stat, kind: EntryKind) -> Entry {
     Entry {
         name,

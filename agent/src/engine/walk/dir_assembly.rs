@@ -1,53 +1,54 @@
-//! A directory while it is put together: sections end in any order and become its nodes in that of their names.
+//! Assembles a directory's nodes from its sections. Sections finish in any order, and are added to the nodes in name
+//! order.
 
 use super::{directory::Slot, listing::Listing};
 use crate::{engine::Shared, error::Result};
 use holdfast_repo::{DirBuilder, EntryKind, NodeDraft, VaultKeys};
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-/// Sections of one directory that are begun and not yet in its nodes, at most: enough for all workers while one
-/// of them waits for a large file or a deep subdirectory.
+/// Maximum number of sections of one directory that are started but not yet added to its nodes. It keeps all workers
+/// busy while one section waits for a large file or a deep subdirectory.
 const SECTIONS_OPEN: usize = 4;
 
-/// How far a directory is.
+/// The progress of one directory.
 #[derive(Default)]
 pub(super) struct Build {
-    /// Names that are in no section yet, as far as they are read.
+    /// The names that have been listed but not yet assigned to a section.
     ahead: Option<Ahead>,
-    /// A further section will begin.
+    /// Whether at least one more section will start.
     has_more: bool,
     begun: usize,
-    /// Sections in the builder.
+    /// The number of sections that were added to the builder.
     built: usize,
-    /// Sections that ended before an earlier one.
+    /// Sections that finished before an earlier one, by section number.
     waiting: BTreeMap<usize, Vec<Slot>>,
     builder: Option<DirBuilder<Arc<VaultKeys>>>,
-    /// The next section is to begin once an earlier one is in the nodes.
+    /// Whether the next section must wait until an earlier one has been added to the nodes.
     is_paused: bool,
 }
 
-/// Where the next section begins.
+/// A listing, and the position in it at which the next section starts.
 struct Ahead {
     listing: Arc<Listing>,
     at: usize,
 }
 
-/// A section that begins.
+/// A section that has just been started.
 pub(super) struct Begun {
     pub number: usize,
     pub listing: Arc<Listing>,
     pub range: Range<usize>,
-    /// Another one may begin at once.
+    /// Whether another section may start immediately.
     pub has_next: bool,
 }
 
-/// What the end of a section brought.
+/// The result of finishing a section.
 pub(super) struct Ended {
-    /// Nodes to be stored.
+    /// The nodes that are ready to be stored.
     pub nodes: Vec<NodeDraft>,
-    /// The directory, if that was its last part.
+    /// The finished directory, if this section completed it.
     pub kind: Option<EntryKind>,
-    /// The next section may begin now.
+    /// Whether the next section, which was waiting, may start now.
     pub resumes: bool,
 }
 
@@ -58,46 +59,47 @@ impl Ahead {
 }
 
 impl Build {
-    /// Of a directory of one section.
+    /// Starts a directory that has a single section.
     pub fn begin_only(&mut self) {
         self.begun = 1;
     }
 
-    /// Of a directory of several; or the next names of one.
+    /// Starts a directory that has several sections, or continues it with its next listing.
     pub fn begin(&mut self, listing: Arc<Listing>) {
         self.ahead = Some(Ahead { listing, at: 0 });
         self.has_more = true;
     }
 
-    /// The last name that was read, once all up to it are in sections and more are to be read. They are let go.
+    /// Drops the current listing if all its names are assigned to sections and more must be listed. Returns its last
+    /// name, after which the next listing starts.
     pub fn read_up_to(&mut self) -> Option<Vec<u8>> {
-        let ahead = self.ahead.take_if(|ahead| ahead.is_used_up())?;
-        Some(ahead.listing.names.last().unwrap_or_default().to_vec())
+        let cursor = self.ahead.take_if(|cursor| cursor.is_used_up())?;
+        Some(cursor.listing.names.last().unwrap_or_default().to_vec())
     }
 
-    /// The next section, of at most so many names. It may have none.
+    /// Starts the next section, with at most `len` names. It may be empty.
     pub fn next(&mut self, len: usize) -> Option<Begun> {
-        let ahead = self.ahead.as_mut()?;
-        let listing = Arc::clone(&ahead.listing);
-        let range = ahead.at..listing.names.len().min(ahead.at + len.max(1));
-        ahead.at = range.end;
+        let cursor = self.ahead.as_mut()?;
+        let listing = Arc::clone(&cursor.listing);
+        let range = cursor.at..listing.names.len().min(cursor.at + len.max(1));
+        cursor.at = range.end;
         let number = self.begun;
         self.begun += 1;
-        self.has_more = !ahead.is_used_up() || listing.names.is_cut();
+        self.has_more = !cursor.is_used_up() || listing.names.is_cut();
         if !self.has_more {
             self.ahead = None;
         }
-        let has_room = self.begun - self.built < SECTIONS_OPEN;
-        self.is_paused = self.has_more && !has_room;
+        let has_capacity = self.begun - self.built < SECTIONS_OPEN;
+        self.is_paused = self.has_more && !has_capacity;
         Some(Begun {
             number,
             listing,
             range,
-            has_next: self.has_more && has_room,
+            has_next: self.has_more && has_capacity,
         })
     }
 
-    /// A section ended: what is complete in front goes into nodes.
+    /// Records a finished section, and adds all consecutive finished sections to the nodes.
     pub fn end(&mut self, shared: &Shared, number: usize, slots: Vec<Slot>) -> Result<Ended> {
         let mut nodes = Vec::new();
         if number != self.built {
@@ -135,8 +137,12 @@ impl Build {
                 bytes: built.bytes,
             });
         }
-        let resumes = self.is_paused && self.begun - self.built < SECTIONS_OPEN;
-        self.is_paused &= !resumes;
-        Ok(Ended { nodes, kind, resumes })
+        let can_resume = self.is_paused && self.begun - self.built < SECTIONS_OPEN;
+        self.is_paused &= !can_resume;
+        Ok(Ended {
+            nodes,
+            kind,
+            resumes: can_resume,
+        })
     }
 }

@@ -1,5 +1,5 @@
-//! One directory on its way into the snapshot: its names are read, and section by section compared with the
-//! parent's entries, handed out and put together.
+//! Backs up one directory: lists its names, compares them section by section with the parent snapshot's entries, queues
+//! the resulting tasks and assembles the directory's nodes.
 
 use super::{
     classify::{Classifier, NO_NODE, entry_of, file_kind, pending_dir},
@@ -39,28 +39,30 @@ use std::{
     sync::Arc,
 };
 
-/// A place in a directory: what the snapshot will hold, perhaps still without its content; `None`
-/// for what is left out.
+/// One position in a directory. It holds the entry for the snapshot, possibly still without its content, or `None` if
+/// the entry is omitted.
 pub(super) type Slot = Option<Entry>;
 
-/// The finished entries of the top: one for each root.
+/// The finished entries of the virtual top directory, one for each root.
 pub(crate) type Finished = Vec<Option<Entry>>;
 
+/// A directory that is being backed up.
 pub(crate) struct Directory {
-    /// Where its entry stands; only the imaginary top has none.
+    /// The section and index of this directory's entry in its parent. `None` only for the virtual top directory.
     pub above: Option<(Arc<Section>, u32)>,
-    /// Which root it belongs to.
+    /// The index of the root that the directory belongs to.
     pub root: usize,
-    /// Relative to the root.
+    /// The path relative to the root.
     link: PathLink,
-    /// Whose it is: that decides how it may be read.
+    /// The owner's user ID, which determines whether `O_NOATIME` can be used.
     owner: u32,
-    /// Its node in the parent snapshot.
+    /// The directory's node in the parent snapshot.
     pub previous: Option<ChunkId>,
-    /// Its device as it was found, to see mounts.
+    /// The device number, used to detect mount points.
     pub dev: u64,
     pub depth: usize,
-    /// Files that were in it when a disk was mounted there, as it seems.
+    /// The directory's file count in the parent snapshot, if a disk appears to have been mounted here then but not now;
+    /// otherwise 0.
     pub had: u64,
     build: Mutex<Build>,
     /// Set if its entries are read in stages.
@@ -68,7 +70,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// The imaginary directory whose entries are the roots, and a task for each of them.
+    /// Creates the virtual top directory, whose entries are the roots. Returns its section and one task for each root.
     pub fn top(shared: &Shared) -> (Arc<Section>, Vec<Task>) {
         let top = Arc::new(Self {
             above: None,
@@ -86,24 +88,24 @@ impl Directory {
         let mut slots = Vec::with_capacity(roots.len());
         let section = Section::of_roots(&top, roots.len());
         let mut tasks = Vec::with_capacity(roots.len());
-        let mut excludes_room = ROOT_EXCLUDES_LEN_MAX;
+        let mut excludes_budget = ROOT_EXCLUDES_LEN_MAX;
         for (index, root) in roots.iter().enumerate() {
-            let before = shared.settings.parent.iter().find(|tree| tree.path == root.path);
-            let before = before.map(|tree| tree.entry.kind.clone());
-            let (place, index) = (Arc::clone(&section), index as u32);
+            let previous = shared.settings.parent.iter().find(|tree| tree.path == root.path);
+            let previous = previous.map(|tree| tree.entry.kind.clone());
+            let (top_section, index) = (Arc::clone(&section), index as u32);
             if root.file.is_some() {
-                let kind = file_kind(&root.stat, before);
+                let kind = file_kind(&root.stat, previous);
                 slots.push(Some(entry_of(Vec::new(), &root.stat, kind)));
-                tasks.push(Task::Large(place, index));
+                tasks.push(Task::Large(top_section, index));
             } else {
-                let entry = entry_of(b"root".to_vec(), &root.stat, pending_dir(before.as_ref()));
-                let found = Found::read(shared, Handle::Open(root.dir.as_fd()), true);
-                let of_root = Self::below(&section, index, root.stat.st_dev, &entry);
-                let mut entry = of_root.with_found(shared, Path::new(""), entry, &root.stat, found);
-                let excludes = root.rules.recorded(&mut excludes_room);
+                let entry = entry_of(b"root".to_vec(), &root.stat, pending_dir(previous.as_ref()));
+                let attributes = Found::read(shared, Handle::Open(root.dir.as_fd()), true);
+                let root_dir = Self::below(&section, index, root.stat.st_dev, &entry);
+                let mut entry = root_dir.with_found(shared, Path::new(""), entry, &root.stat, attributes);
+                let excludes = root.rules.recorded(&mut excludes_budget);
                 entry.attributes.get_or_insert_default().excludes = Some(excludes);
                 slots.push(Some(entry));
-                tasks.push(Task::List(place, index, root.stat.st_dev));
+                tasks.push(Task::List(top_section, index, root.stat.st_dev));
             }
         }
         *section.slots.lock() = slots;
@@ -111,38 +113,38 @@ impl Directory {
         (section, tasks)
     }
 
-    /// Whether this is the imaginary top, whose files are roots themselves.
+    /// Whether this is the virtual top directory, whose entries are the roots.
     pub fn is_top(&self) -> bool {
         self.above.is_none()
     }
 
-    /// The directory of an entry that waits for it, as [`pending_dir`] has it.
+    /// Creates the directory for an unfinished entry, whose kind comes from [`pending_dir`].
     fn below(section: &Arc<Section>, index: u32, dev: u64, entry: &Entry) -> Arc<Self> {
-        let above = &section.directory;
-        let (root, link) = if above.is_top() {
+        let parent = &section.directory;
+        let (root, relative_path) = if parent.is_top() {
             (index as usize, PathLink::root(b""))
         } else {
-            (above.root, above.link.below(&entry.name))
+            (parent.root, parent.link.below(&entry.name))
         };
-        let (previous, had) = match entry.kind {
+        let (previous, unmounted_files) = match entry.kind {
             EntryKind::Dir { node, files, .. } if node != NO_NODE => (Some(node), files),
             _ => (None, 0),
         };
         Arc::new(Self {
             above: Some((Arc::clone(section), index)),
             root,
-            link,
+            link: relative_path,
             owner: entry.uid,
             previous,
             dev,
-            depth: above.depth + 1,
-            had,
+            depth: parent.depth + 1,
+            had: unmounted_files,
             build: Mutex::default(),
             staged: Mutex::default(),
         })
     }
 
-    /// Where it is, relative to its root.
+    /// Returns the path relative to the root.
     pub fn path(&self) -> PathBuf {
         PathBuf::from(OsString::from_vec(self.link.path()))
     }
@@ -155,11 +157,11 @@ impl Directory {
         shared.access_times.open(self.owner, flags, open)
     }
 
-    /// Reads the names of the directory at that place, takes over what did not change, and hands out the rest.
-    pub fn list(shared: &Shared, sink: &mut Sink, above: &Arc<Section>, index: u32, dev: u64) -> Result<()> {
-        let entry = above.entry(index);
+    /// Lists the directory at `index` of `parent`, reuses the unchanged entries and queues tasks for the others.
+    pub fn list(shared: &Shared, sink: &mut Sink, parent: &Arc<Section>, index: u32, dev: u64) -> Result<()> {
+        let entry = parent.entry(index);
         let entry = entry.ok_or_else(|| AgentError::Internal("a directory has no entry".into()))?;
-        let directory = Self::below(above, index, dev, &entry);
+        let directory = Self::below(parent, index, dev, &entry);
         tracing::debug!(target: "holdfast::phase", phase = "walk", path = %directory.path().display());
         let rules = &shared.settings.selection.roots[directory.root].rules;
         if let Some(read) = rules.staged_read(|| directory.path()) {
@@ -174,13 +176,14 @@ impl Directory {
         let dir = match dir {
             Ok(dir) => Some(dir),
             Err(error) => {
-                // A root that is gone is no empty directory: the run is not complete then.
+                // A subdirectory that no longer exists has merely vanished. A missing root is reported, so that it is
+                // not taken for an empty directory in a complete backup.
                 let path = directory.path();
                 if error == rustix::io::Errno::NOENT && !path.as_os_str().is_empty() {
                     add(&shared.stats.files_vanished, 1);
                     sink.names = reusable(names);
-                    above.fill(index, None);
-                    return above.part_done(shared, sink);
+                    parent.fill(index, None);
+                    return parent.part_done(shared, sink);
                 }
                 directory.report(shared, &path, &error.to_string());
                 names.begin(0);
@@ -198,14 +201,15 @@ impl Directory {
         Ok(())
     }
 
-    /// The next section of a wide directory, or the next stage. There is one task for this at a time.
+    /// Starts the next section of a large directory, or the next stage of a staged read. Only one such task per
+    /// directory exists at a time.
     pub fn next(self: &Arc<Self>, shared: &Shared, sink: &mut Sink) -> Result<()> {
         let staged = self.staged.lock().take();
         if let Some(staged) = staged {
             return next_stage(shared, sink, self, *staged);
         }
-        let read_up_to = self.build.lock().read_up_to();
-        if let Some(after) = read_up_to {
+        let resume_name = self.build.lock().read_up_to();
+        if let Some(after) = resume_name {
             let mut names = Names::default();
             let read = |names: &mut Names| read_names(shared, self, &self.open(shared)?, Some(&after), names);
             if let Err(error) = read(&mut names) {
@@ -216,14 +220,15 @@ impl Directory {
             }
             self.build.lock().begin(Listing::keep(shared, names));
         }
-        let begun = self.build.lock().next(shared.settings.width.section);
-        let begun = begun.ok_or_else(|| AgentError::Internal("a directory has no remaining names".into()))?;
+        let started = self.build.lock().next(shared.settings.width.section);
+        let started =
+            started.ok_or_else(|| AgentError::Internal("a directory has no remaining names".into()))?;
         let Begun {
             number,
             listing,
             range,
             has_next,
-        } = begun;
+        } = started;
         if has_next {
             shared.queue.push_tasks(vec![Task::Next(Arc::clone(self))]);
         }
@@ -241,7 +246,8 @@ impl Directory {
         self.section(shared, sink, number, dir.as_ref(), &listing.names, range)
     }
 
-    /// Classifies some names, if the directory could be opened, and hands out what they need.
+    /// Classifies a range of names as one section and queues its tasks. The section is empty if the directory could not
+    /// be opened.
     pub fn section(
         self: &Arc<Self>,
         shared: &Shared,
@@ -259,7 +265,7 @@ impl Directory {
         section.begin(shared, sink, slots, tasks)
     }
 
-    /// A section is finished; gives the directory, if that was the last of it.
+    /// Records a finished section. Returns the directory's kind if the directory is now complete.
     pub fn end_section(
         self: &Arc<Self>,
         shared: &Shared,
@@ -277,38 +283,47 @@ impl Directory {
             }
             slots = progress.take_slots();
         }
-        let ended = self.build.lock().end(shared, number, slots)?;
-        if let (Some(staged), Some(EntryKind::Dir { node, .. })) = (staged, &ended.kind) {
+        let outcome = self.build.lock().end(shared, number, slots)?;
+        if let (Some(staged), Some(EntryKind::Dir { node, .. })) = (staged, &outcome.kind) {
             staged.read.finish(self.previous == Some(*node));
         }
-        // Stored without the lock: a full pack may wait for the network.
-        for node in ended.nodes {
+        // Store the nodes without holding the lock, because a full pack may wait for the network.
+        for node in outcome.nodes {
             sink.store_node(shared, node)?;
         }
-        if ended.resumes {
+        if outcome.resumes {
             shared.queue.push_tasks(vec![Task::Next(Arc::clone(self))]);
         }
-        Ok(ended.kind)
+        Ok(outcome.kind)
     }
 
-    /// Puts what was found into an entry and reports what could not be had.
-    pub fn with_found(&self, shared: &Shared, path: &Path, entry: Entry, stat: &Stat, found: Found) -> Entry {
-        let (entry, problem) = found.into_entry(shared, entry, stat);
+    /// Adds the attributes to an entry, and reports any that could not be read.
+    pub fn with_found(
+        &self,
+        shared: &Shared,
+        path: &Path,
+        entry: Entry,
+        stat: &Stat,
+        attributes: Found,
+    ) -> Entry {
+        let (entry, problem) = attributes.into_entry(shared, entry, stat);
         if let Some(problem) = problem {
             self.report_flaw(shared, path, &problem);
         }
         entry
     }
 
-    /// Counts something that is not in the snapshot, since it could not be read, and lists it while the list is short.
+    /// Reports a path that is missing from the snapshot because it could not be read. It is always counted, and listed
+    /// unless the list is full.
     pub fn report(&self, shared: &Shared, path: &Path, reason: &str) {
         add(&shared.left_out, 1);
         self.report_flaw(shared, path, reason);
     }
 
-    /// The same of what the last backup had. A second walk is compared with the first, and would not see it.
-    pub fn report_lost(&self, shared: &Shared, path: &Path, had: u64, reason: &str) {
-        self.count_files(shared, path, had, true);
+    /// Reports the loss of `file_count` files that the previous backup contained. The loss is also recorded separately,
+    /// because a second walk is compared with the first and would not detect it.
+    pub fn report_lost(&self, shared: &Shared, path: &Path, file_count: u64, reason: &str) {
+        self.count_files(shared, path, file_count, true);
         let mut lost = shared.lost.lock();
         if lost.len() < LISTED_PROBLEMS_MAX {
             lost.push((self.full_path(shared, path), reason.to_owned()));
@@ -317,7 +332,7 @@ impl Directory {
         self.report_flaw(shared, path, reason);
     }
 
-    /// Records a file count. Losses have a limit of their own, so that mount points cannot displace them.
+    /// Records a file count. Losses have their own limit, so that mount points cannot displace them.
     pub fn count_files(&self, shared: &Shared, path: &Path, files: u64, is_lost: bool) {
         let mut counts = shared.file_counts.lock();
         if counts.iter().filter(|count| count.is_lost == is_lost).count() < LISTED_PROBLEMS_MAX {
@@ -329,13 +344,13 @@ impl Directory {
         }
     }
 
-    /// The same of what is there, but not as it should be.
+    /// Reports a problem with a path, without counting the path as missing from the snapshot.
     pub fn report_flaw(&self, shared: &Shared, path: &Path, reason: &str) {
         let path = self.full_path(shared, path);
         report(&shared.stats, &mut shared.problems.lock(), path, reason);
     }
 
-    /// The path on this host of one below the root.
+    /// Converts a path relative to the root into the full path on this host.
     pub fn full_path(&self, shared: &Shared, path: &Path) -> Vec<u8> {
         let root = Path::new(OsStr::from_bytes(
             &shared.settings.selection.roots[self.root].path,

@@ -22,7 +22,7 @@ const BATCH_FILES: usize = 256;
 pub struct TreeWriter<'t, 'w> {
     streams: &'t mut StreamWriter<'w>,
     files: Vec<File>,
-    /// The contents of the last files, which are not stored yet.
+    /// The contents of the most recent files, which are not stored yet.
     batch: Vec<Vec<u8>>,
 }
 

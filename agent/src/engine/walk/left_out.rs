@@ -1,4 +1,5 @@
-//! What is left out on purpose: directories that are kept without what is in them, marked, and named by the run.
+//! Handles directories that are skipped on purpose. They are stored without content and marked with the reason, and
+//! skipped mount points are reported.
 
 use super::directory::Directory;
 use crate::engine::{Shared, stats::add};
@@ -12,7 +13,7 @@ use rustix::{
 };
 use std::{collections::BTreeSet, os::fd::OwnedFd, path::Path};
 
-/// Where other file systems are mounted that are not in the snapshot: the first ones by their paths, and how many more.
+/// The skipped mount points: the first ones in path order, and the number of further ones.
 #[derive(Default)]
 pub(crate) struct MountsLeftOut(Mutex<(BTreeSet<Vec<u8>>, u64)>);
 
@@ -21,14 +22,14 @@ impl MountsLeftOut {
         let mut listed = self.0.lock();
         let (paths, more) = &mut *listed;
         paths.insert(path);
-        // The last one may say how many more there are.
+        // Reserve the last position for the "and N more" line.
         if paths.len() >= LISTED_LEFT_OUT_MAX {
             paths.pop_last();
             *more += 1;
         }
     }
 
-    /// The list for people.
+    /// Takes the list in the form that is shown to users.
     pub fn take(&self) -> Vec<Problem> {
         let (paths, more) = std::mem::take(&mut *self.0.lock());
         let more = (more > 0).then(|| format!("and {more} more").into_bytes());
@@ -42,20 +43,20 @@ impl MountsLeftOut {
     }
 }
 
-/// The entry of a directory that is left out.
+/// Turns the entry of a skipped directory into an empty directory that is marked with the reason.
 pub(super) fn emptied(
     shared: &Shared,
     directory: &Directory,
     path: &Path,
     entry: Entry,
-    why: LeftOut,
+    reason: LeftOut,
 ) -> Entry {
     add(&shared.stats.skipped, 1);
-    if why == LeftOut::Mount {
+    if reason == LeftOut::Mount {
         shared.mounts_left_out.add(directory.full_path(shared, path));
     }
     let attributes = Attributes {
-        left_out: Some(why),
+        left_out: Some(reason),
         ..Attributes::default()
     };
     Entry {
@@ -65,19 +66,25 @@ pub(super) fn emptied(
     }
 }
 
-/// The entry of a directory that another file system is mounted on, without asking that one for anything: its server may be
-/// away. None for a directory of the same file system, and where it cannot be told this way. With the entry comes what is wrong with it.
-pub(super) fn entry_of_mount(above: &OwnedFd, above_dev: u64, name: &[u8]) -> Option<(Entry, Option<Errno>)> {
+/// Builds the entry of a mount point without contacting the mounted file system, whose server may be offline. Also
+/// returns the error if its metadata is unavailable.
+///
+/// Returns `None` if the directory is on the same file system as its parent, or if that cannot be determined this way.
+pub(super) fn entry_of_mount(
+    parent: &OwnedFd,
+    parent_dev: u64,
+    name: &[u8],
+) -> Option<(Entry, Option<Errno>)> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
-    let stat = match statx(above, name, flags, StatxFlags::BASIC_STATS) {
-        // Not in this kernel, forbidden by a container, or gone.
+    let stat = match statx(parent, name, flags, StatxFlags::BASIC_STATS) {
+        // The kernel lacks `statx`, a container forbids it, or the directory no longer exists.
         Err(Errno::NOSYS | Errno::PERM | Errno::NOENT) => return None,
-        // Its server is gone, or it is another user's FUSE mount, which not even root may look at.
+        // The mount's server is unreachable, or it is another user's FUSE mount, which even root cannot access.
         Err(error) => return Some((unseen(name), Some(error))),
-        Ok(found) => found,
+        Ok(metadata) => metadata,
     };
     let is_dir = FileType::from_raw_mode(stat.stx_mode.into()).is_dir();
-    if !is_dir || makedev(stat.stx_dev_major, stat.stx_dev_minor) == above_dev {
+    if !is_dir || makedev(stat.stx_dev_major, stat.stx_dev_minor) == parent_dev {
         return None;
     }
     let time = |time: StatxTimestamp| Timestamp {
@@ -96,7 +103,7 @@ pub(super) fn entry_of_mount(above: &OwnedFd, above_dev: u64, name: &[u8]) -> Op
     Some((entry, None))
 }
 
-/// A directory of which nothing is known but its name.
+/// Returns a placeholder entry for a directory of which only the name is known.
 fn unseen(name: &[u8]) -> Entry {
     Entry {
         name: name.to_vec(),

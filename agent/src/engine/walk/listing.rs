@@ -1,5 +1,4 @@
-//! What a directory holds, by name alone: read once, or several times where there are so many names that only
-//! some of them fit into memory.
+//! Lists the names in a directory. A directory whose names do not all fit in memory is listed in several passes.
 
 use super::directory::Directory;
 use crate::engine::Shared;
@@ -14,26 +13,26 @@ use std::{
     },
 };
 
-/// Bytes of names that directories which are under way hold together: about two million short names. A
-/// directory takes at most half of what is left of it, so that those below it have some too.
+/// Maximum bytes of names that all open directories hold together, about two million short names. A directory takes at
+/// most half of the remainder, to leave memory for its subdirectories.
 pub(crate) const NAMES_HELD_MAX: usize = 32 * 1024 * 1024;
-/// What each may take in any case, to get on.
+/// The bytes of names that a directory may always hold, so that it can make progress.
 const NAMES_MIN: usize = 128 * 1024;
-/// A worker's own names are used again for the next directory up to this.
+/// A worker reuses its name buffer for the next directory if it is no larger than this.
 const REUSED_MAX: usize = 512 * 1024;
 
-/// What a listing says of a name besides, as its tag: nothing.
+/// Tag of a name whose file type the listing did not report.
 pub(super) const KIND_UNKNOWN: u8 = 0;
-/// That it is a directory.
+/// Tag of a directory.
 pub(super) const IS_DIR: u8 = 1;
-/// That it is something else.
+/// Tag of any other file type.
 pub(super) const NO_DIR: u8 = 2;
 
-/// Bytes of names that are held.
+/// The total bytes of names that listings hold in memory.
 #[derive(Default)]
 pub(crate) struct NamesHeld(Arc<AtomicUsize>);
 
-/// Names of a directory that is too wide for one section, or some of them. Sections share it.
+/// Some or all names of a directory that is too large for one section. Its sections share the listing.
 pub(super) struct Listing {
     pub names: Names,
     counted: usize,
@@ -47,16 +46,20 @@ impl Drop for Listing {
 }
 
 impl Listing {
-    /// Counts the names as held until the listing is dropped.
+    /// Wraps the names, and counts their memory until the listing is dropped.
     pub fn keep(shared: &Shared, mut names: Names) -> Arc<Self> {
         names.shrink();
-        let (counted, held) = (names.capacity(), Arc::clone(&shared.names_held.0));
-        held.fetch_add(counted, Ordering::Relaxed);
-        Arc::new(Self { names, counted, held })
+        let (counted_bytes, usage) = (names.capacity(), Arc::clone(&shared.names_held.0));
+        usage.fetch_add(counted_bytes, Ordering::Relaxed);
+        Arc::new(Self {
+            names,
+            counted: counted_bytes,
+            held: usage,
+        })
     }
 }
 
-/// Reads the names behind `after`, in order, as many as there is room for.
+/// Reads the names that sort after `after`, in order, as many as the memory limit allows.
 pub(super) fn read_names(
     shared: &Shared,
     directory: &Directory,
@@ -64,9 +67,9 @@ pub(super) fn read_names(
     after: Option<&[u8]>,
     names: &mut Names,
 ) -> rustix::io::Result<()> {
-    let held = shared.names_held.0.load(Ordering::Relaxed);
-    let left = shared.settings.width.names_held.saturating_sub(held);
-    names.begin((left / 2).max(shared.settings.width.names_held.min(NAMES_MIN)));
+    let used = shared.names_held.0.load(Ordering::Relaxed);
+    let available = shared.settings.width.names_held.saturating_sub(used);
+    names.begin((available / 2).max(shared.settings.width.names_held.min(NAMES_MIN)));
     for item in Dir::read_from(dir)? {
         let item = item?;
         let name = item.file_name().to_bytes();
@@ -87,7 +90,7 @@ pub(super) fn read_names(
     Ok(())
 }
 
-/// The same memory for the next directory, unless it is large.
+/// Returns the buffer for reuse by the next directory, or an empty one if it is too large.
 pub(super) fn reusable(names: Names) -> Names {
     if names.capacity() <= REUSED_MAX {
         names

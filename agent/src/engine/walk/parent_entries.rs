@@ -1,4 +1,4 @@
-//! A directory of the parent snapshot, looked through in the order of names.
+//! Looks up the entries of a directory in the parent snapshot, in name order.
 
 use crate::{
     engine::{Shared, content::store_chunk::Sink},
@@ -7,17 +7,17 @@ use crate::{
 use holdfast_core::ChunkId;
 use holdfast_repo::{DirSearch, Entry, Node, Sought};
 
-/// Where the search stands. The parent is a hint: a node of it that cannot be read is as if it had been empty,
-/// and what was in it is read again.
+/// A cursor over a directory of the parent snapshot. The parent is only a hint: a node that cannot be read counts as
+/// empty, and its files are read again.
 pub(super) struct OldEntries(DirSearch);
 
 impl OldEntries {
-    /// Before the first entry; without a directory there is none.
+    /// Starts before the first entry of the directory with node `top`. With `None`, there are no entries.
     pub fn new(top: Option<ChunkId>) -> Self {
         Self(DirSearch::new(top))
     }
 
-    /// The entry of that name, which must be greater than those asked for before.
+    /// Returns the entry with this name, which must sort after all names requested before.
     pub fn take(&mut self, shared: &Shared, sink: &mut Sink, name: &[u8]) -> Result<Option<Entry>> {
         loop {
             match self.0.seek(name) {

@@ -1,8 +1,8 @@
-//! Some consecutive names of a directory: classified by one worker, their files and subdirectories handed out,
-//! and finished by whoever finishes the last part of them.
+//! A section is a range of consecutive names in a directory. One worker classifies the names and queues tasks for the
+//! files and subdirectories. The worker that completes the last task finishes the section.
 //!
-//! Memory hangs on sections, not on directories: of each directory on the way down a few are open, and only
-//! their entries and tasks are held.
+//! Memory use depends on sections, not on directory size: each directory on the current path has a few open sections,
+//! and only their entries and tasks are in memory.
 
 use super::directory::{Directory, Slot};
 use crate::{
@@ -22,31 +22,32 @@ use std::{
     },
 };
 
-/// Small files that one worker takes at a time: enough for one query, little enough to share.
+/// Maximum number of small files in one task: enough to fill a deduplication lookup, and few enough to share the work.
 const BATCH_FILES: usize = 256;
-/// Their bytes together.
+/// Maximum total size of the small files in one task.
 const BATCH_BYTES: u64 = 1 << 20;
 
+/// A range of consecutive entries of a directory that are being backed up.
 pub(crate) struct Section {
     pub directory: Arc<Directory>,
-    /// Among the sections of the directory.
+    /// The section's position among the sections of its directory.
     number: usize,
     pub slots: Mutex<Vec<Slot>>,
-    /// Parts not finished, the classifying itself included.
+    /// The number of unfinished parts: one for each task, and one for the classification.
     pending: AtomicUsize,
 }
 
-/// What is to be done in a section.
+/// The work that remains after a section's names are classified.
 #[derive(Default)]
 pub(super) struct Tasks {
-    /// Places of files, and their sizes.
+    /// The slot index and size of each file to read.
     pub files: Vec<(u32, u64)>,
-    /// Places of directories, and their devices.
+    /// The slot index and device number of each subdirectory to list.
     pub dirs: Vec<(u32, u64)>,
 }
 
 impl Section {
-    /// A section whose entries come with [`Self::begin`].
+    /// Creates a section whose entries are set later by [`Self::begin`].
     pub fn new(directory: &Arc<Directory>, number: usize) -> Arc<Self> {
         Arc::new(Self {
             directory: Arc::clone(directory),
@@ -56,7 +57,7 @@ impl Section {
         })
     }
 
-    /// The imaginary section whose entries are the roots, each of which is a part.
+    /// Creates the virtual section whose entries are the roots. Each root counts as one part.
     pub fn of_roots(top: &Arc<Directory>, roots: usize) -> Arc<Self> {
         Arc::new(Self {
             directory: Arc::clone(top),
@@ -66,7 +67,7 @@ impl Section {
         })
     }
 
-    /// Takes its entries over and hands out what they still need.
+    /// Sets the section's entries and queues the tasks that complete them.
     pub fn begin(
         self: &Arc<Self>,
         shared: &Shared,
@@ -79,7 +80,7 @@ impl Section {
         self.part_done(shared, sink)
     }
 
-    /// The root's index and the path below it for an entry.
+    /// Returns the index of an entry's root, and the entry's path relative to that root.
     pub fn locate(&self, index: u32, name: &[u8]) -> (usize, PathBuf) {
         if self.directory.is_top() {
             (index as usize, PathBuf::new())
@@ -89,7 +90,7 @@ impl Section {
         }
     }
 
-    /// Hands a file out once more, by itself: the batch that it came with goes on.
+    /// Queues a file from a batch again as a task of its own, so that the batch can continue.
     pub fn hand_out_alone(self: &Arc<Self>, shared: &Shared, index: u32) {
         self.pending.fetch_add(1, Ordering::AcqRel);
         shared
@@ -97,24 +98,25 @@ impl Section {
             .push_tasks(vec![Task::Large(Arc::clone(self), index)]);
     }
 
-    /// What is known of an entry.
+    /// Returns a copy of the entry at `index`.
     pub fn entry(&self, index: u32) -> Slot {
         self.slots.lock().get(index as usize).cloned().flatten()
     }
 
-    /// Fills the place of an entry; `None` leaves it out.
+    /// Sets the entry at `index`. `None` omits it from the snapshot.
     pub fn fill(&self, index: u32, entry: Option<Entry>) {
         if let Some(slot) = self.slots.lock().get_mut(index as usize) {
             *slot = entry;
         }
     }
 
-    /// One part is finished; with the last one the section is, and so may be its directory and what is above it.
+    /// Marks one part as finished. The last part finishes the section, which may in turn finish its directory and the
+    /// ancestors.
     pub fn part_done(self: &Arc<Self>, shared: &Shared, sink: &mut Sink) -> Result<()> {
         let mut section = Arc::clone(self);
         while section.pending.fetch_sub(1, Ordering::AcqRel) == 1 {
             let directory = &section.directory;
-            let Some((above, index)) = directory.above.clone() else {
+            let Some((parent, index)) = directory.above.clone() else {
                 return Ok(());
             };
             let slots = std::mem::take(&mut *section.slots.lock());
@@ -128,21 +130,21 @@ impl Section {
                 );
                 directory.report_lost(shared, &directory.path(), directory.had, &reason);
             } else if let EntryKind::Dir { files, .. } = kind
-                && above.directory.above.is_some()
-                && directory.dev != above.directory.dev
+                && parent.directory.above.is_some()
+                && directory.dev != parent.directory.dev
             {
                 directory.count_files(shared, &directory.path(), files, false);
             }
-            if let Some(Some(entry)) = above.slots.lock().get_mut(index as usize) {
+            if let Some(Some(entry)) = parent.slots.lock().get_mut(index as usize) {
                 entry.kind = kind;
             }
             add(&shared.stats.dirs, 1);
-            section = above;
+            section = parent;
         }
         Ok(())
     }
 
-    /// The entries, once nothing of it is left to do.
+    /// Takes the entries, or returns `None` if any part is unfinished.
     pub fn take_finished(&self) -> Option<Vec<Slot>> {
         if self.pending.load(Ordering::Acquire) != 0 {
             return None;
@@ -150,29 +152,30 @@ impl Section {
         Some(std::mem::take(&mut *self.slots.lock()))
     }
 
+    /// Queues one task for each subdirectory and each large file, and groups the small files into batches.
     fn hand_out(self: &Arc<Self>, shared: &Shared, tasks: Tasks) {
         let dirs = tasks.dirs.into_iter().rev();
-        let mut out: Vec<Task> = dirs
+        let mut queued: Vec<Task> = dirs
             .map(|(index, dev)| Task::List(Arc::clone(self), index, dev))
             .collect();
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for (index, size) in tasks.files {
             if size > limits::CHUNK_MIN as u64 {
-                out.push(Task::Large(Arc::clone(self), index));
+                queued.push(Task::Large(Arc::clone(self), index));
                 continue;
             }
             if batch.len() == BATCH_FILES || (batch_bytes + size > BATCH_BYTES && !batch.is_empty()) {
-                out.push(Task::Small(Arc::clone(self), std::mem::take(&mut batch)));
+                queued.push(Task::Small(Arc::clone(self), std::mem::take(&mut batch)));
                 batch_bytes = 0;
             }
             batch.push(index);
             batch_bytes += size;
         }
         if !batch.is_empty() {
-            out.push(Task::Small(Arc::clone(self), batch));
+            queued.push(Task::Small(Arc::clone(self), batch));
         }
-        self.pending.fetch_add(out.len(), Ordering::AcqRel);
-        shared.queue.push_tasks(out);
+        self.pending.fetch_add(queued.len(), Ordering::AcqRel);
+        shared.queue.push_tasks(queued);
     }
 }

@@ -1,4 +1,5 @@
-//! A directory whose entries are read in stages: each stage is listed only after the previous one is stored.
+//! Reads a directory in stages, as Git repositories require: each stage is listed only after the previous one is
+//! stored.
 
 use super::{
     directory::{Directory, Slot},
@@ -13,12 +14,12 @@ use holdfast_core::Names;
 use holdfast_repo::Entry;
 use std::sync::Arc;
 
-/// The progress of such a directory.
+/// The progress of a directory that is read in stages.
 pub(super) struct Staged {
     pub read: StagedRead,
     /// The entries of the finished stages.
     pub entries: Vec<Entry>,
-    /// The stage that is being read is the last.
+    /// Whether the current stage is the last.
     pub is_last: bool,
 }
 
@@ -31,7 +32,7 @@ impl Staged {
         }
     }
 
-    /// All entries, in the order of their names.
+    /// Takes all entries, sorted by name.
     pub fn take_slots(&mut self) -> Vec<Slot> {
         self.entries.sort_by(|a, b| a.name.cmp(&b.name));
         self.entries.drain(..).map(Some).collect()
@@ -72,7 +73,7 @@ pub(super) fn next_stage(
     }
     let mut selected = Names::default();
     selected.begin(usize::MAX);
-    for (name, tag) in (0..names.len()).filter_map(|at| names.get(at)) {
+    for (name, tag) in (0..names.len()).filter_map(|index| names.get(index)) {
         if dir.is_some() && staged.read.includes(name) {
             selected.push(name, tag);
         }

@@ -1,4 +1,5 @@
-//! Framing, backpressure and sealing, with simulated time and a controller that acknowledges on request.
+//! Tests of the stream buffer's framing, backpressure and sealing, with simulated time and a controller that
+//! acknowledges on request.
 
 use super::*;
 use holdfast_core::{StreamId, limits::STREAM_ENTRY_MAX};
@@ -35,7 +36,7 @@ fn acknowledge_all(buffer: &mut Buffer, now: u64) {
     }
 }
 
-/// The entries of each page that is due.
+/// Stores every page that is due, and returns the entries of each.
 fn seal(buffer: &mut Buffer, now: u64) -> Vec<Vec<Batch>> {
     let mut pages = Vec::new();
     while let Some(page) = buffer.take_page(now) {

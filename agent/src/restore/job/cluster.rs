@@ -1,8 +1,9 @@
-//! A whole PostgreSQL backup, brought back onto this host as a data directory, and started where that is asked for.
+//! Restores a physical PostgreSQL backup to a data directory on this host, and optionally starts the server.
 //!
-//! A controller that was captured may ask as well. So what can be asked for are places that `agent.toml` allows, and a recovery in
-//! fixed words ([`super::recovery_target`]): no options for the server, no commands, no other server to follow. What a started server does
-//! beyond that stands in its own settings, which came sealed and signed from its vault.
+//! The request may come from a compromised controller. It can therefore specify only directories that `agent.toml`
+//! allows and a fixed set of recovery targets ([`super::recovery_target`]): no server options, commands or upstream
+//! servers. All other behaviour of a started server comes from its own settings, which were stored encrypted and signed
+//! in its vault.
 
 use super::{
     Opened, allowed, check_target, counts, ended, follow, gaps, journal::journal, open, options,
@@ -25,10 +26,10 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// Carries it out.
+/// Runs a cluster restore job.
 ///
 /// # Errors
-/// `NotAllowed` outside the allowed targets; otherwise what the restore said.
+/// `NotAllowed` if the target is outside the allowed directories; otherwise the restore's error.
 pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestoreSpec) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
     let target = PathBuf::from(&spec.target);
@@ -52,7 +53,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
     if restored.complete && spec.start {
         match start(context, restored.plan.dir.clone(), backup.manifest.version, until).await {
             Ok(started) => report.server = Some(started.into()),
-            // What was restored stays, and is told of.
+            // The restored files are kept, and still reported.
             Err(error) => {
                 let error = match error {
                     RestoreError::Interrupted => AgentError::Interrupted(
@@ -86,7 +87,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
     })
 }
 
-/// Runs a restore up to its first write, and fails if it would.
+/// Runs a restore up to its first write. Fails if the real restore would fail.
 pub(crate) async fn dry_run(
     context: &JobContext,
     opened: &Opened,
@@ -176,7 +177,7 @@ async fn start(
     starting.await.map_err(|_| RestoreError::Worker)?
 }
 
-/// What is not as it was in the cluster, in words.
+/// Describes the files that could not be restored, or else the blocks that were already corrupt in the backup.
 pub(crate) fn missing(restored: &PostgresReport, backup: &Backup) -> Option<String> {
     if restored.report.problems.count > 0 {
         return Some(gaps(&restored.report));
@@ -190,7 +191,7 @@ pub(crate) fn missing(restored: &PostgresReport, backup: &Backup) -> Option<Stri
     })
 }
 
-/// The report without the ends of long lists: it is kept in the catalog.
+/// Truncates the report's long lists, because the report is stored in the catalog.
 fn bounded(mut report: ClusterReport) -> ClusterReport {
     report.damaged.truncate(LISTED_PROBLEMS_MAX);
     if let Some(recovery) = &mut report.recovery {

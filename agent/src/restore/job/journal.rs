@@ -1,4 +1,4 @@
-//! The journal of a source, as the controllers list it to an agent of its vault.
+//! Loads a source's journal listing from the controllers, for an agent of the same vault.
 
 use super::{OneStore, Opened};
 use crate::{
@@ -18,13 +18,13 @@ use holdfast_restore::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Most files of a journal: 32 TiB of WAL in segments of the usual size, and what this process can hold.
+/// Maximum number of files in a journal, which bounds memory use. It equals 32 TiB of WAL at the default segment size.
 const FILES_MAX: usize = 2_000_000;
 
-/// All of it, for a recovery that begins with an opened snapshot.
+/// Loads the complete journal that continues from an opened snapshot.
 ///
 /// # Errors
-/// When no controller answers, or there is more than an agent can hold.
+/// If no controller responds, or the journal has too many files.
 pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>) -> Result<Journal> {
     let Opened {
         snapshot,
@@ -44,7 +44,7 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
     .await
 }
 
-/// The journal to which the source archives now.
+/// Loads the journal to which the source currently archives.
 pub(crate) async fn current(context: &JobContext, source: &SourceRef) -> Result<Journal> {
     let (connections, keys) = (context.connect_data().await?, &context.state.keys);
     let blobs = GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(explained)?;
@@ -102,12 +102,12 @@ async fn list(
             }
             let id = SnapshotId::try_from(&file.page[..])
                 .map_err(|error| AgentError::Invalid(error.to_string()))?;
-            let known = JournalFile {
+            let entry = JournalFile {
                 len: file.len,
                 page: id,
                 kept_at: file.kept_at,
             };
-            files.insert(file.name, known);
+            files.insert(file.name, entry);
         }
         if files.len() > FILES_MAX {
             return Err(AgentError::Invalid(format!(
@@ -127,11 +127,11 @@ async fn list(
     Ok(Journal::new(source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), expired))
 }
 
-/// Pages from the controllers.
+/// Fetches the roots of journal pages from the controllers.
 struct Pages {
     connection: Connection,
     keys: Arc<VaultKeys>,
-    /// Empty: any store.
+    /// The store to read from; empty for any store.
     store: String,
 }
 

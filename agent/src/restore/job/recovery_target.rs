@@ -1,7 +1,7 @@
-//! Where a restored cluster recovers to, as it is asked for on the wire.
+//! Parses the PostgreSQL recovery target of a restore request.
 //!
-//! Whatever is asked: it recovers as a primary, by itself, from WAL that was restored with it, and archives nothing. There are no
-//! words for commands or for other servers.
+//! Regardless of the request, the cluster recovers as a standalone primary from the WAL that was restored with it, and
+//! archives nothing. A request cannot specify commands or other servers.
 
 use crate::error::{AgentError, Result};
 use holdfast_postgres::{Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline, TimelineId};
@@ -9,10 +9,10 @@ use holdfast_proto::v1::RecoverySpec;
 use holdfast_restore::postgres::NO_ARCHIVE;
 use std::fmt::Display;
 
-/// What a server does once it is there.
+/// Parses the action that the server takes when it reaches the target.
 ///
 /// # Errors
-/// `Invalid` for what is not understood.
+/// `Invalid` for an unknown action.
 pub fn action(text: &str) -> Result<TargetAction> {
     match text {
         "" | "promote" => Ok(TargetAction::Promote),
@@ -24,10 +24,10 @@ pub fn action(text: &str) -> Result<TargetAction> {
     }
 }
 
-/// The whole recovery; `inclusive` of what is exactly at the target.
+/// Builds the PostgreSQL recovery settings. `inclusive` includes the changes exactly at the target.
 ///
 /// # Errors
-/// `Invalid` for what is not understood, or contradicts itself.
+/// `Invalid` for unknown or contradictory values.
 pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> Result<Recovery> {
     let RecoverySpec {
         target,
@@ -52,8 +52,8 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
         ("" | "latest", _) => TargetTimeline::Latest,
         (number, _) => {
             let number: u32 = number.parse().map_err(bad(number))?;
-            let known = TimelineId::new(number);
-            TargetTimeline::Is(known.ok_or_else(|| AgentError::Invalid("there is no timeline 0".into()))?)
+            let id = TimelineId::new(number);
+            TargetTimeline::Is(id.ok_or_else(|| AgentError::Invalid("there is no timeline 0".into()))?)
         }
     };
     let recovery = Recovery {
@@ -66,7 +66,7 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
         timeline,
         keeps_archiving: false,
     };
-    // What contradicts itself is refused before anything is read.
+    // Reject contradictory settings before any data is read.
     recovery.settings()?;
     Ok(recovery)
 }

@@ -1,4 +1,4 @@
-//! What the agent and a restore process say to each other: messages of Protocol Buffers, each behind its length.
+//! The protocol between the agent and a restore process: length-prefixed Protocol Buffers messages.
 
 use crate::error::{AgentError, Result};
 use holdfast_core::{ErrorKind, limits::MESSAGE_MAX};
@@ -7,7 +7,8 @@ use prost::Message;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// What the agent says: an order first, then new limits. That it says no more means that the restore stops.
+/// A message from the agent. The first one carries the job, and later ones carry new limits. The end of the stream
+/// cancels the restore.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Request {
     #[prost(message, optional, tag = "1")]
@@ -16,13 +17,13 @@ pub(crate) struct Request {
     pub limits: Option<SetLimits>,
 }
 
-/// One order; the answer is a job's update with a result, after any number with progress.
+/// The job to run. The response is any number of progress updates, followed by an update with the result.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Order {
-    /// The cluster and name of the agent that gives it.
+    /// The cluster and name of the requesting agent.
     #[prost(string, tag = "1")]
     pub agent: String,
-    /// A restore. Absent: remove what earlier test restores left behind.
+    /// The restore to run. If absent, the service removes the leftovers of earlier test restores.
     #[prost(message, optional, tag = "2")]
     pub offer: Option<JobOffer>,
 }
@@ -39,7 +40,7 @@ pub(crate) async fn send(output: &mut (impl AsyncWrite + Unpin), message: &impl 
     sent.map_err(|error| broken(&error))
 }
 
-/// Receives one message; none once the other end says no more, or is gone.
+/// Receives one message. Returns `None` once the peer has closed the stream or exited.
 pub(crate) async fn receive<T: Message + Default>(input: &mut (impl AsyncRead + Unpin)) -> Result<Option<T>> {
     let mut len = [0; 4];
     match input.read_exact(&mut len).await {
@@ -68,10 +69,10 @@ fn is_end(error: &io::Error) -> bool {
     )
 }
 
-fn broken(why: impl std::fmt::Display) -> AgentError {
+fn broken(reason: impl std::fmt::Display) -> AgentError {
     AgentError::Server {
         action: "communicate between the agent and its restore service",
-        message: why.to_string(),
+        message: reason.to_string(),
         kind: ErrorKind::Unavailable,
     }
 }
@@ -92,18 +93,18 @@ mod tests {
             }),
             limits: None,
         };
-        let (mut one, mut other) = tokio::io::duplex(1024);
-        send(&mut one, &request).await.unwrap();
-        assert_eq!(receive::<Request>(&mut other).await.unwrap(), Some(request));
-        one.write_all(&[0, 0, 0, 9, 1]).await.unwrap();
-        drop(one);
-        assert_eq!(receive::<Request>(&mut other).await.unwrap(), None);
+        let (mut sender, mut receiver) = tokio::io::duplex(1024);
+        send(&mut sender, &request).await.unwrap();
+        assert_eq!(receive::<Request>(&mut receiver).await.unwrap(), Some(request));
+        sender.write_all(&[0, 0, 0, 9, 1]).await.unwrap();
+        drop(sender);
+        assert_eq!(receive::<Request>(&mut receiver).await.unwrap(), None);
     }
 
     #[tokio::test]
     async fn announced_lengths_are_bounded() {
-        let (mut one, mut other) = tokio::io::duplex(1024);
-        one.write_all(&u32::MAX.to_be_bytes()).await.unwrap();
-        assert!(receive::<Request>(&mut other).await.is_err());
+        let (mut sender, mut receiver) = tokio::io::duplex(1024);
+        sender.write_all(&u32::MAX.to_be_bytes()).await.unwrap();
+        assert!(receive::<Request>(&mut receiver).await.is_err());
     }
 }

@@ -1,8 +1,8 @@
-//! `pg_amcheck` over all databases of a scratch server: run, and what it prints understood.
+//! Runs `pg_amcheck` on all databases of a scratch server and parses its output.
 //!
-//! It prints a line per damaged place, naming the relation, and indented below it what is wrong. Its exit code is 0 when all was
-//! looked at and nothing found, 2 when something was found, and something else when it could not do its work. Source: its
-//! documentation, and what version 15 prints of damaged relations.
+//! `pg_amcheck` prints one line for each corrupt location, naming the relation, followed by indented details. It exits
+//! with 0 if everything was checked and is intact, with 2 if it found corruption, and with another code if it could not
+//! run. This is based on its documentation and on the output of version 15 for corrupt relations.
 
 use super::{collations::Elsewhere, findings::Findings};
 use crate::error::{AgentError, Result};
@@ -18,38 +18,38 @@ use std::{
 
 /// The name of the check.
 pub const NAME: &str = "amcheck";
-/// Between two looks whether it has ended.
+/// How often the process is checked for exit or cancellation.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Longest line that is looked at, in bytes: a name of three parts and a message.
+/// Maximum length of an output line in bytes, enough for a three-part name and a message.
 const LINE_MAX: u64 = 16 * 1024;
-/// Most of its complaints that are told.
+/// Maximum number of characters reported from standard error.
 const SAID_MAX: usize = 300;
-/// What helps against damage in the cluster itself.
+/// The remedy for corruption in the source cluster.
 const FIX: &str = "in the source cluster, REINDEX a damaged index, or restore a damaged table from a snapshot in which it is \
      intact";
 
-/// How to reach the server, and as whom.
+/// How to connect to the server.
 #[derive(Debug, Clone)]
 pub struct Reach<'a> {
-    /// Directory of its socket.
+    /// The directory of the server's socket.
     pub socket: &'a Path,
-    /// Its port.
+    /// The server's port.
     pub port: u16,
-    /// A superuser.
+    /// The name of a superuser.
     pub role: &'a str,
-    /// Indexes in an order that is not this machine's.
+    /// Indexes that were built with a different collation version than this host's.
     pub elsewhere: Arc<Elsewhere>,
 }
 
-/// Runs it. On a thread that may wait.
+/// Runs `pg_amcheck` and adds the results to `findings`. Blocks.
 ///
 /// # Errors
-/// When it was cancelled. What keeps it from being run is a check that was not run.
+/// If the job is cancelled. A failure to run the program is recorded as a check that was not run.
 pub fn run(
     program: &Path,
     run_as: RunAs,
-    reach: &Reach<'_>,
-    works_in: &Path,
+    options: &Reach<'_>,
+    working_dir: &Path,
     is_cancelled: impl Fn() -> bool,
     findings: &mut Findings,
 ) -> Result<()> {
@@ -64,15 +64,15 @@ pub fn run(
     command
         .args(["--all", "--install-missing", "--heapallindexed", "--no-password"])
         .arg("--host")
-        .arg(reach.socket)
-        .args(["--port", &reach.port.to_string(), "--username", reach.role])
+        .arg(options.socket)
+        .args(["--port", &options.port.to_string(), "--username", options.role])
         .env_clear()
         .envs([
             ("PATH", "/usr/bin:/bin"),
             ("LC_ALL", "C"),
             ("PGOPTIONS", scratch_settings::SESSION),
         ])
-        .current_dir(works_in)
+        .current_dir(working_dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut child = match command.spawn() {
@@ -82,18 +82,18 @@ pub fn run(
             return Ok(());
         }
     };
-    let elsewhere = Arc::clone(&reach.elsewhere);
-    let printed = child
+    let mismatches = Arc::clone(&options.elsewhere);
+    let stdout = child
         .stdout
         .take()
-        .map(|out| thread::spawn(move || Damage::read(out, &elsewhere)));
-    let said = child
+        .map(|out| thread::spawn(move || Damage::read(out, &mismatches)));
+    let stderr = child
         .stderr
         .take()
         .map(|out| thread::spawn(move || complaints(out)));
-    let ended = loop {
-        if let Some(ended) = child.try_wait().map_err(AgentError::io("wait for", program))? {
-            break ended;
+    let status = loop {
+        if let Some(status) = child.try_wait().map_err(AgentError::io("wait for", program))? {
+            break status;
         }
         if is_cancelled() {
             let _ = child.kill();
@@ -102,14 +102,14 @@ pub fn run(
         }
         thread::park_timeout(PAUSE);
     };
-    let damage = printed.and_then(|thread| thread.join().ok()).unwrap_or_default();
-    let said = said.and_then(|thread| thread.join().ok()).unwrap_or_default();
-    tell(ended.code(), damage, &said, &reach.elsewhere, findings);
+    let damage = stdout.and_then(|thread| thread.join().ok()).unwrap_or_default();
+    let stderr = stderr.and_then(|thread| thread.join().ok()).unwrap_or_default();
+    tell(status.code(), damage, &stderr, &options.elsewhere, findings);
     Ok(())
 }
 
-/// What its end means.
-fn tell(code: Option<i32>, damage: Damage, said: &str, elsewhere: &Elsewhere, findings: &mut Findings) {
+/// Converts the exit code and the output of `pg_amcheck` to findings.
+fn tell(code: Option<i32>, damage: Damage, stderr: &str, mismatches: &Elsewhere, findings: &mut Findings) {
     const ALL: &str = "all databases, heaps against indexes (--heapallindexed)";
     let before = findings.count;
     let unlisted = damage.count.saturating_sub(damage.listed.len() as u64);
@@ -119,8 +119,8 @@ fn tell(code: Option<i32>, damage: Damage, said: &str, elsewhere: &Elsewhere, fi
     findings.add_unlisted(unlisted);
     match code {
         Some(0) => findings.checked(NAME, before, ALL),
-        // Something was found, and whatever it printed of it counts.
-        Some(2) if damage.disordered > 0 => findings.not_run(NAME, elsewhere.told(damage.disordered)),
+        // Exit code 2 means that problems were found. The ones that were printed have been added above.
+        Some(2) if damage.disordered > 0 => findings.not_run(NAME, mismatches.told(damage.disordered)),
         Some(2) => {
             if findings.count == before {
                 findings.add("pg_amcheck", "it reported corruption without details", FIX);
@@ -128,48 +128,48 @@ fn tell(code: Option<i32>, damage: Damage, said: &str, elsewhere: &Elsewhere, fi
             findings.checked(NAME, before, ALL);
         }
         code => {
-            let how = code.map_or_else(
+            let termination = code.map_or_else(
                 || "it was terminated by a signal".into(),
                 |code| format!("it exited with status {code}"),
             );
-            let advice = if said.contains("extension \"amcheck\" is not available") {
+            let advice = if stderr.contains("extension \"amcheck\" is not available") {
                 "; install the extension on this host (on Debian it is part of postgresql-MAJOR); it is created \
                  automatically in each database of the scratch server"
             } else {
                 ""
             };
-            findings.not_run(NAME, format!("{how}: {said}{advice}"));
+            findings.not_run(NAME, format!("{termination}: {stderr}{advice}"));
         }
     }
 }
 
-/// Damaged places, the first ones with what is wrong.
+/// The number of corrupt locations, and the details of the first ones.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Damage {
     count: u64,
     listed: Vec<(String, String)>,
-    /// Indexes that are out of order, and may be so only here. They are not counted as damaged.
+    /// The number of indexes that may be out of order only under this host's collations. They do not count as corrupt.
     disordered: u64,
 }
 
 impl Damage {
-    /// More are counted alone.
+    /// Maximum number of listed locations. Further ones are only counted.
     const LISTED_MAX: usize = 16;
 
-    fn read(from: impl Read, elsewhere: &Elsewhere) -> Self {
+    fn read(input: impl Read, mismatches: &Elsewhere) -> Self {
         let mut this = Self::default();
-        let mut from = BufReader::new(from);
+        let mut input = BufReader::new(input);
         let mut line = Vec::new();
-        // The place that is being told of, and what is wrong there.
-        let mut last: Option<(String, String)> = None;
-        while let Ok(1..) = from.by_ref().take(LINE_MAX).read_until(b'\n', &mut line) {
-            let whole = String::from_utf8_lossy(&line);
-            let text = whole.trim();
-            if !whole.starts_with([' ', '\t']) && !text.is_empty() {
-                this.add(last.take(), elsewhere);
-                let place = text.strip_suffix(':').unwrap_or(text);
-                last = Some((place.to_owned(), String::new()));
-            } else if let Some((_, message)) = &mut last
+        // The location that is being parsed, and its message so far.
+        let mut current: Option<(String, String)> = None;
+        while let Ok(1..) = input.by_ref().take(LINE_MAX).read_until(b'\n', &mut line) {
+            let raw_line = String::from_utf8_lossy(&line);
+            let text = raw_line.trim();
+            if !raw_line.starts_with([' ', '\t']) && !text.is_empty() {
+                this.add(current.take(), mismatches);
+                let location = text.strip_suffix(':').unwrap_or(text);
+                current = Some((location.to_owned(), String::new()));
+            } else if let Some((_, message)) = &mut current
                 && !text.is_empty()
                 && message.len() < LINE_MAX as usize
             {
@@ -180,13 +180,15 @@ impl Damage {
             }
             line.clear();
         }
-        this.add(last, elsewhere);
+        this.add(current, mismatches);
         this
     }
 
-    fn add(&mut self, place: Option<(String, String)>, elsewhere: &Elsewhere) {
-        let Some((relation, message)) = place else { return };
-        if elsewhere.explains(&relation, &message) {
+    fn add(&mut self, location: Option<(String, String)>, mismatches: &Elsewhere) {
+        let Some((relation, message)) = location else {
+            return;
+        };
+        if mismatches.explains(&relation, &message) {
             self.disordered += 1;
             return;
         }
@@ -197,14 +199,15 @@ impl Damage {
     }
 }
 
-/// What it says of its own troubles; all is read, so that it never waits.
-fn complaints(mut from: impl Read) -> String {
+/// Returns the start of standard error, without notices. The rest is drained, so that the program never blocks.
+fn complaints(mut input: impl Read) -> String {
     let mut bytes = Vec::new();
-    let _ = from.by_ref().take(LINE_MAX).read_to_end(&mut bytes);
-    let _ = std::io::copy(&mut from, &mut std::io::sink());
+    let _ = input.by_ref().take(LINE_MAX).read_to_end(&mut bytes);
+    let _ = std::io::copy(&mut input, &mut std::io::sink());
     let text = String::from_utf8_lossy(&bytes);
-    let told = text.lines().filter(|line| !line.starts_with("NOTICE:"));
-    told.collect::<Vec<_>>()
+    let lines = text.lines().filter(|line| !line.starts_with("NOTICE:"));
+    lines
+        .collect::<Vec<_>>()
         .join(" ")
         .chars()
         .take(SAID_MAX)
@@ -216,12 +219,12 @@ mod tests {
     use super::*;
     use holdfast_restore::postgres::DataDir;
 
-    /// What version 15 printed.
+    /// Sample output of version 15.
     const PRINTED: &str = "btree index \"odd name.s.T t_pkey\":\n    ERROR:  invalid leaf page level 1337 for block 1 in index \"T t_pkey\"\n\
         heap table \"postgres.public.h\", block 0, offset 1:\n    line pointer redirection to item at offset 32767 exceeds maximum offset 93\n";
 
-    fn read(printed: &str) -> Damage {
-        Damage::read(printed.as_bytes(), &Elsewhere::default())
+    fn read(stdout: &str) -> Damage {
+        Damage::read(stdout.as_bytes(), &Elsewhere::default())
     }
 
     #[test]
@@ -243,9 +246,9 @@ mod tests {
         assert!(many.listed.iter().all(|(_, message)| !message.contains(';')));
     }
 
-    fn ended(code: Option<i32>, printed: &str, said: &str) -> Findings {
+    fn ended(code: Option<i32>, stdout: &str, stderr: &str) -> Findings {
         let mut findings = Findings::default();
-        tell(code, read(printed), said, &Elsewhere::default(), &mut findings);
+        tell(code, read(stdout), stderr, &Elsewhere::default(), &mut findings);
         findings
     }
 
@@ -256,16 +259,19 @@ mod tests {
         let found = ended(Some(2), PRINTED, "");
         assert_eq!((state(&found).as_str(), found.count), ("findings", 2));
         assert_eq!(ended(Some(2), "", "").count, 1);
-        let lacking = ended(
+        let no_extension = ended(
             Some(1),
             "",
             "pg_amcheck: error: query failed: ERROR:  extension \"amcheck\" is not available",
         );
-        assert_eq!((state(&lacking).as_str(), lacking.count), ("not-run", 0));
-        assert!(lacking.checks[0].detail.contains("install the extension"));
-        // It broke off, and what it had found still counts.
-        let broken = ended(None, PRINTED, "");
-        assert_eq!((state(&broken).as_str(), broken.count), ("not-run", 2));
+        assert_eq!(
+            (state(&no_extension).as_str(), no_extension.count),
+            ("not-run", 0)
+        );
+        assert!(no_extension.checks[0].detail.contains("install the extension"));
+        // The program was killed, but its findings up to that point still count.
+        let killed = ended(None, PRINTED, "");
+        assert_eq!((state(&killed).as_str(), killed.count), ("not-run", 2));
     }
 
     #[test]
@@ -276,15 +282,15 @@ mod tests {
                 "{index}:\n    ERROR:  item order invariant violated for index \"x\"\n    DETAIL:  Lower index tid=(1,2)\n"
             )
         };
-        let mut elsewhere = Elsewhere::default();
-        elsewhere.add(TEXT.into(), "2.31", "2.36");
-        let ended = |printed: &str| {
+        let mut mismatches = Elsewhere::default();
+        mismatches.add(TEXT.into(), "2.31", "2.36");
+        let outcome = |stdout: &str| {
             let mut findings = Findings::default();
-            let damage = Damage::read(printed.as_bytes(), &elsewhere);
-            tell(Some(2), damage, "", &elsewhere, &mut findings);
+            let damage = Damage::read(stdout.as_bytes(), &mismatches);
+            tell(Some(2), damage, "", &mismatches, &mut findings);
             (findings.count, findings.checks.remove(0))
         };
-        let (count, check) = ended(&violated(TEXT));
+        let (count, check) = outcome(&violated(TEXT));
         assert_eq!((count, check.state.as_str()), (0, "not-run"));
         for part in [
             "1 of the text indexes",
@@ -294,12 +300,12 @@ mod tests {
         ] {
             assert!(check.detail.contains(part), "{part}: {}", check.detail);
         }
-        // Numbers have one order everywhere, and damage of other kinds has nothing to do with it.
+        // Numbers sort the same on every host, and collations do not explain other kinds of corruption.
         let number = violated("btree index \"shop.public.by_number\"");
-        let (count, check) = ended(&format!("{}{number}", violated(TEXT)));
+        let (count, check) = outcome(&format!("{}{number}", violated(TEXT)));
         assert_eq!((count, check.state.as_str()), (1, "not-run"));
         let torn = format!("{TEXT}:\n    ERROR:  invalid leaf page level 77 for block 1\n");
-        let (count, check) = ended(&torn);
+        let (count, check) = outcome(&torn);
         assert_eq!((count, check.state.as_str()), (1, "findings"));
     }
 
@@ -307,7 +313,7 @@ mod tests {
     fn without_the_program_nothing_was_checked() {
         let dir = tempfile::tempdir().unwrap();
         let run_as = DataDir::open(dir.path()).unwrap().owner();
-        let reach = Reach {
+        let options = Reach {
             socket: dir.path(),
             port: 5432,
             role: "postgres",
@@ -315,7 +321,7 @@ mod tests {
         };
         let mut findings = Findings::default();
         let program = dir.path().join("pg_amcheck");
-        run(&program, run_as, &reach, dir.path(), || false, &mut findings).unwrap();
+        run(&program, run_as, &options, dir.path(), || false, &mut findings).unwrap();
         assert_eq!(findings.checks[0].state, "not-run");
     }
 }

@@ -19,7 +19,7 @@ use holdfast_restore::{
 };
 use std::{sync::Arc, time::Instant};
 
-/// Only corrupt data fails the snapshot. Other errors concern this host and yield no verdict.
+/// Runs the restorer's test. Only corrupt data fails the snapshot; other errors concern this host and yield no verdict.
 pub(super) async fn run(
     context: &JobContext,
     restorer: Box<dyn Restorer>,

@@ -1,19 +1,21 @@
-//! Which indexes are in an order that this machine does not know. Text sorts by rules of the C library or of ICU, which differ from
-//! version to version: an index that is whole on its own host looks damaged to `pg_amcheck` on another one.
+//! Finds indexes that were built with a different collation version than this host's. Text is sorted by the C library
+//! or ICU, whose rules change between versions. An index that is intact on its own host can therefore appear corrupt to
+//! `pg_amcheck` on another.
 //!
-//! A cluster notes the versions with which it was made (the documentation, "ALTER COLLATION"). From 15 on databases note that of their
-//! own collation too; before, the C library's stands beside the collations that came with the cluster.
+//! A cluster records the collation versions with which it was created (see "ALTER COLLATION" in the PostgreSQL
+//! documentation). From version 15, each database also records the version of its default collation. Before that, the C
+//! library's version is found on the collations that were created with the cluster.
 
 use super::queries::Server;
 use crate::{error::Result, sources::postgres::column};
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::collections::HashSet;
 
-/// Indexes that are known by name: a bound on what is held of them, which no real cluster comes near.
+/// Maximum number of index names held in memory. No real cluster comes close.
 const INDEXES_MAX: usize = 500_000;
 
-/// As `pg_amcheck` calls them, each with the version that is noted, and the one here. `DEFAULT` stands for the database's own collation,
-/// whose number is 100.
+/// Lists the affected indexes as `pg_amcheck` names them, each with the recorded version and this host's version.
+/// `DEFAULT` is a placeholder for the query about the database's default collation, whose OID is 100.
 const INDEXES: &str = "WITH used AS MATERIALIZED (SELECT DISTINCT unnest(indcollation::oid[]) AS oid FROM pg_index), \
     versions AS MATERIALIZED ( \
         SELECT oid, collversion AS noted, pg_collation_actual_version(oid) AS here FROM pg_collation JOIN used USING (oid) \
@@ -28,19 +30,19 @@ const DEFAULT_BEFORE_15: &str = "(SELECT 100::oid, collversion, pg_collation_act
     WHERE collprovider = 'c' AND collversion IS NOT NULL AND datname = current_database() \
     AND datcollate <> 'POSIX' AND datcollate !~ '^C($|[.])' LIMIT 1)";
 
-/// Indexes whose order cannot be checked here.
+/// The indexes whose order cannot be checked on this host.
 #[derive(Debug, Default)]
 pub struct Elsewhere {
     indexes: HashSet<String>,
-    /// A version that the cluster noted, and the one here.
+    /// One recorded collation version, and this host's version of the same collation.
     versions: Option<(String, String)>,
 }
 
 impl Elsewhere {
-    /// Asks all databases that take connections.
+    /// Queries all databases that accept connections.
     ///
     /// # Errors
-    /// When it was cancelled. Of a database that cannot be asked nothing is known, and `pg_amcheck` says why.
+    /// If the job is cancelled. A database that cannot be queried is skipped; `pg_amcheck` reports the reason.
     pub async fn ask(server: &Server<'_>, role: &str, major: u32) -> Result<Self> {
         let mut this = Self::default();
         let databases = known(server.databases(role).await)?.unwrap_or_default();
@@ -52,43 +54,43 @@ impl Elsewhere {
 
     async fn ask_one(&mut self, server: &Server<'_>, role: &str, database: &str, major: u32) -> Result<()> {
         let session = server.session(role, database).await?;
-        let left = INDEXES_MAX.saturating_sub(self.indexes.len());
+        let remaining = INDEXES_MAX.saturating_sub(self.indexes.len());
         let default = if major >= 15 { DEFAULT } else { DEFAULT_BEFORE_15 };
-        let query = format!("{}{left}", INDEXES.replace("DEFAULT", default));
-        for row in session.rows("compare collation versions", &query).await? {
+        let sql = format!("{}{remaining}", INDEXES.replace("DEFAULT", default));
+        for row in session.rows("compare collation versions", &sql).await? {
             self.add(column(&row, 0)?, column(&row, 1)?, column(&row, 2)?);
         }
         Ok(())
     }
 
-    /// One more index.
-    pub fn add(&mut self, index: String, noted: &str, here: &str) {
+    /// Adds an index with its recorded collation version and this host's version.
+    pub fn add(&mut self, index: String, recorded: &str, local: &str) {
         self.versions
-            .get_or_insert_with(|| (noted.to_owned(), here.to_owned()));
+            .get_or_insert_with(|| (recorded.to_owned(), local.to_owned()));
         self.indexes.insert(index);
     }
 
-    /// Whether what `pg_amcheck` says of a relation may come from this machine's order alone.
+    /// Whether a collation mismatch alone could explain what `pg_amcheck` reported for a relation.
     pub fn explains(&self, relation: &str, message: &str) -> bool {
         message.contains("invariant violated") && self.indexes.contains(relation)
     }
 
-    /// What to say of so many indexes for which it does.
+    /// The message for `count` indexes that could not be checked because of a mismatch.
     pub fn told(&self, count: u64) -> String {
-        let (noted, here) = self.versions.clone().unwrap_or_default();
+        let (recorded, local) = self.versions.clone().unwrap_or_default();
         format!(
             "{count} of the text indexes cannot be checked on this host, because its collations differ: the \
-             cluster recorded version {noted}, and the indexes are out of order under this host's version \
-             {here}. Use --agent to choose a host that matches the cluster's. If the cluster's own host has \
-             version {here}, the indexes are corrupt there (REINDEX)"
+             cluster recorded version {recorded}, and the indexes are out of order under this host's version \
+             {local}. Use --agent to choose a host that matches the cluster's. If the cluster's own host has \
+             version {local}, the indexes are corrupt there (REINDEX)"
         )
     }
 }
 
-/// What was answered, if anything; passes the wish to stop on.
-fn known<T>(answer: Result<T>) -> Result<Option<T>> {
-    match answer {
-        Ok(answer) => Ok(Some(answer)),
+/// Logs and ignores any error except cancellation.
+fn known<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Ok(result) => Ok(Some(result)),
         Err(error) if error.kind() == ErrorKind::Interrupted => Err(error),
         Err(error) => {
             tracing::debug!(%error, "cannot determine collation versions");

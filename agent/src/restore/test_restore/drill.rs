@@ -167,7 +167,7 @@ async fn restore_into(
     Ok(result)
 }
 
-/// Why PostgreSQL would not start, and what to do; `None` if no file is missing.
+/// Describes why PostgreSQL would not start, and the remedy. Returns `None` if no file is missing.
 pub(crate) fn describe_missing(files: &[MissingFile]) -> Option<String> {
     let names: Vec<String> = files.iter().map(ToString::to_string).collect();
     (!names.is_empty()).then(|| {
@@ -179,7 +179,7 @@ pub(crate) fn describe_missing(files: &[MissingFile]) -> Option<String> {
     })
 }
 
-/// How the drill's server differs from that of a real recovery.
+/// Notes on how the drill's server differs from that of a real recovery.
 fn overrides(backup: &Backup) -> Vec<String> {
     let mut notes = vec![
         "the drill replaced the backed-up settings and pg_hba.conf, so TLS, authentication, preloaded libraries, \

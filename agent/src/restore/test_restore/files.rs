@@ -1,4 +1,4 @@
-//! A test restore of files: all of a snapshot is written into the scratch directory, read back and compared.
+//! The test restore of a file snapshot: restores all of it into the scratch directory, reads it back and compares it.
 
 use super::{findings::Findings, headroom, scratch::Scratch, verdict};
 use crate::{
@@ -22,19 +22,19 @@ use std::{
     time::Instant,
 };
 
-/// In the scratch directory. Nobody else enters it, so that no owner of a restored file reaches that.
+/// A private directory in the scratch directory. It prevents the owners of restored files from reaching them.
 pub(super) const PRIVATE: &str = "files";
-/// In there: the target, which may get the mode of a saved `/`.
+/// The restore target inside the private directory. It may receive the mode of a backed-up `/`.
 pub(super) const TARGET: &str = "root";
-/// Room that stays free: the host has other work than this test.
+/// Space that is left free for the host's other work.
 const SPARE_BYTES: u64 = 256 << 20;
 /// Space that the last block of a file may waste.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Restores and compares; the caller removes what is left.
+/// Restores and compares a snapshot. The caller removes the restored files.
 ///
 /// # Errors
-/// When nothing can be said of the snapshot.
+/// If no verdict on the snapshot was reached.
 pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scratch) -> Result<JobResult> {
     check_space(snapshot, scratch)?;
     let target = make_target(scratch)?;
@@ -119,8 +119,8 @@ pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> 
     headroom::check_space(need, scratch)
 }
 
-/// Takes from the restored files in a scratch directory what keeps them from being removed: the flags immutable and append-only, and
-/// modes of directories. What stays locked shows in the removal.
+/// Clears the immutable and append-only flags, and resets directory modes, so that the restored files can be removed.
+/// Errors are ignored here; the removal reports them.
 pub(super) fn unlock(scratch: &OwnedFd) {
     let mut dirs = vec![PRIVATE.as_bytes().to_vec()];
     while let Some(path) = dirs.pop() {

@@ -1,23 +1,25 @@
-//! What is found, counted exactly and listed up to a bound; and which checks were run.
+//! Collects the findings of a test restore and the outcome of each check. All findings are counted, but only the first
+//! ones are listed.
 
 use holdfast_proto::v1::{CheckFinding, TestCheck};
 
-/// Findings that are listed: the first ones tell what is wrong, all of them would not fit a job's record.
+/// Maximum number of listed findings. The first ones show what is wrong, and the full list might not fit in a job
+/// record.
 const LISTED_MAX: usize = 16;
 
-/// Everything that was found so far.
+/// The findings and check results so far.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// All of them.
+    /// The total number of findings.
     pub count: u64,
-    /// The first ones.
+    /// The first findings.
     pub listed: Vec<CheckFinding>,
-    /// What was looked at, or could not be.
+    /// The outcome of each check, including those that could not be run.
     pub checks: Vec<TestCheck>,
 }
 
 impl Findings {
-    /// One more.
+    /// Adds a finding.
     pub fn add(&mut self, what: impl Into<String>, why: impl Into<String>, fix: impl Into<String>) {
         self.count += 1;
         if self.listed.len() < LISTED_MAX {
@@ -29,18 +31,18 @@ impl Findings {
         }
     }
 
-    /// More that are not listed.
+    /// Counts findings without listing them.
     pub fn add_unlisted(&mut self, count: u64) {
         self.count += count;
     }
 
-    /// A check came to its end; `before` is how many findings there were when it began.
+    /// Records a completed check. `before` is the number of findings when it started.
     pub fn checked(&mut self, name: &str, before: u64, detail: impl Into<String>) {
         let state = if self.count == before { "ok" } else { "findings" };
         self.note(name, state, detail.into());
     }
 
-    /// A check could not be run, or not to its end. What it found until then counts.
+    /// Records a check that could not be run or completed. Its findings so far still count.
     pub fn not_run(&mut self, name: &str, why: impl Into<String>) {
         self.note(name, "not-run", why.into());
     }

@@ -1,7 +1,7 @@
 //! Keeps test restores and drills from exhausting the host's disk or memory, which production also needs.
 //!
-//! Estimates refuse work in advance. They can be far too low, because indexes and Redis values expand when they are loaded, so
-//! [`supervise`] also watches what is left.
+//! Work is refused in advance based on estimates. These can be far too low, because indexes and Redis values expand
+//! when they are loaded, so [`supervise`] also monitors the remaining resources.
 
 use super::scratch::Scratch;
 use crate::error::{AgentError, Result};
@@ -23,12 +23,12 @@ const AUTOMATIC_BYTES_MAX: u64 = 100 << 30;
 const REDIS_MEMORY_FACTOR: u64 = 8;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Most disk space that a requested test or a drill must leave free.
+/// Upper bound of the disk space that a requested test or a drill must leave free.
 const SPACE_RESERVE_MAX: u64 = 1 << 30;
-/// Most memory that any test or drill must leave available.
+/// Upper bound of the memory that any test or drill must leave available.
 const MEMORY_RESERVE_MAX: u64 = 1 << 30;
 
-/// What the host has left, in bytes.
+/// The host's free disk space and available memory, in bytes.
 #[derive(Debug, Clone, Copy)]
 struct Headroom {
     space: u64,
@@ -36,7 +36,7 @@ struct Headroom {
 }
 
 impl Headroom {
-    /// An unknown amount is never too small.
+    /// Measures the current headroom. An amount that cannot be read counts as unlimited.
     fn of(scratch: &Scratch) -> Self {
         Self {
             space: free_space(scratch).unwrap_or(u64::MAX),
@@ -44,7 +44,7 @@ impl Headroom {
         }
     }
 
-    /// What must remain of this initial headroom.
+    /// The part of this initial headroom that must remain free.
     fn reserve(self, is_automatic: bool) -> Self {
         Self {
             space: if is_automatic {
@@ -57,7 +57,7 @@ impl Headroom {
     }
 
     fn shortfall(self, reserve: Self) -> Option<String> {
-        let (amount, what) = if self.space < reserve.space {
+        let (amount, resource) = if self.space < reserve.space {
             (self.space, "of disk space in `scratch`")
         } else if self.memory < reserve.memory {
             (self.memory, "of memory")
@@ -65,7 +65,7 @@ impl Headroom {
             return None;
         };
         Some(format!(
-            "the restore was stopped because the host had only {} MiB {what} left. Add more, or use another agent",
+            "the restore was stopped because the host had only {} MiB {resource} left. Add more, or use another agent",
             amount >> 20
         ))
     }
@@ -101,8 +101,8 @@ async fn cancel_on<T>(
 }
 
 fn free_space(scratch: &Scratch) -> Result<u64> {
-    let about = rustix::fs::statvfs(scratch.way()).map_err(AgentError::io("inspect", scratch.path()))?;
-    Ok(about.f_bavail.saturating_mul(about.f_frsize))
+    let stat = rustix::fs::statvfs(scratch.way()).map_err(AgentError::io("inspect", scratch.path()))?;
+    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// Fails with `NoSpace` unless the test may write `need` bytes.

@@ -1,4 +1,4 @@
-//! What a scratch server is asked: which constraints and indexes are not valid, and how many rows every table has.
+//! The SQL checks of a scratch server: invalid constraints and indexes, and the row count of every table.
 
 use super::findings::Findings;
 use crate::{
@@ -15,21 +15,21 @@ use std::{
 };
 use tokio_postgres::Config;
 
-/// Tables with most rows that are listed.
+/// Maximum number of tables in the list of the largest ones.
 const LARGEST_MAX: usize = 16;
-/// Tables of one database that are counted: a bound on what is held of them.
+/// Maximum number of tables that are counted in one database, which bounds memory use.
 const TABLES_MAX: i64 = 200_000;
-/// Longest wait for a connection: the server is here and idle.
+/// Connection timeout. The server is local and idle.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The role that is there in most clusters.
+/// A role that exists in most clusters.
 const USUAL_ROLE: &str = "postgres";
 
-/// The one that `initdb` made, which is a superuser for ever, and whether it may log in.
+/// Queries the role that `initdb` created, which is always a superuser, and whether it may log in.
 const FIRST_ROLE: &str = "SELECT rolname::text, rolcanlogin FROM pg_roles WHERE oid = 10";
 const VERSION: &str = "SELECT current_setting('server_version'), \
     (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::int8";
 const DATABASES: &str = "SELECT datname::text, datallowconn FROM pg_database ORDER BY datname";
-/// Those that are `NOT ENFORCED` are never valid, on purpose; their column exists from 18 on.
+/// Skips `NOT ENFORCED` constraints, which are never valid by design. Their column exists from version 18.
 const CONSTRAINTS: &str = "SELECT conname::text, CASE WHEN conrelid <> 0 THEN conrelid::regclass::text \
     ELSE 'domain ' || contypid::regtype::text END FROM pg_constraint c WHERE NOT convalidated \
     AND to_jsonb(c) ->> 'conenforced' IS DISTINCT FROM 'false' ORDER BY 2, 1";
@@ -39,37 +39,37 @@ const TABLES: &str = "SELECT c.oid::regclass::text, n.nspname || '.' || c.relnam
     WHERE c.relkind IN ('r', 'm') AND c.relispopulated AND c.relpersistence <> 't' \
     AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'pg_toast') ORDER BY 2 LIMIT ";
 
-/// What was counted.
+/// The numbers of databases, tables and rows in a cluster.
 #[derive(Debug, Default)]
 pub struct Counted {
-    /// All of them, those that take no connections too.
+    /// All databases, including those that accept no connections.
     pub databases: u32,
-    /// Of users.
+    /// The number of user tables.
     pub tables: u64,
-    /// Rows in them.
+    /// The total number of rows in those tables.
     pub rows: u64,
-    /// Tables with most rows.
+    /// The tables with the most rows.
     pub largest: Vec<TableRows>,
 }
 
-/// The server in a scratch directory.
+/// A server that runs in a scratch directory.
 pub struct Server<'a> {
-    /// Where its socket is.
+    /// The directory of the server's socket.
     pub socket: &'a Path,
-    /// Its port.
+    /// The server's port.
     pub port: u16,
-    /// Ends every query.
+    /// Set to cancel all queries.
     pub cancel: &'a Arc<AtomicBool>,
 }
 
-/// What a server says of itself.
+/// The details that a server reports about itself.
 #[derive(Debug)]
 pub struct Known {
-    /// A superuser who may log in.
+    /// A superuser that may log in.
     pub role: String,
-    /// Its version.
+    /// The server's version.
     pub version: String,
-    /// When the last transaction was committed that it replayed, in milliseconds since 1970.
+    /// The commit time of the last replayed transaction, in milliseconds since 1970.
     pub last_commit_at: Option<i64>,
 }
 
@@ -96,18 +96,18 @@ impl Server<'_> {
         settings
     }
 
-    /// Asks who the superuser is, as any role that there is.
+    /// Queries the server's superuser and version, logging in with the first role that works.
     ///
     /// # Errors
-    /// When none of these roles is let in, or the first role may not log in.
+    /// If none of the roles is accepted, or the bootstrap superuser may not log in.
     pub async fn known(&self, roles: &[String]) -> Result<Known> {
         let mut roles: Vec<&str> = roles.iter().map(String::as_str).collect();
         roles.push(USUAL_ROLE);
-        let mut last = None;
+        let mut last_error = None;
         for role in roles {
             for database in ["postgres", "template1"] {
                 let opened = match self.session(role, database).await {
-                    // One that is no superuser.
+                    // The role is not a superuser, so retry without the session options.
                     Err(error) if error.kind() == ErrorKind::Denied => {
                         Session::open(&self.settings(role, database), self.cancel).await
                     }
@@ -116,23 +116,23 @@ impl Server<'_> {
                 match opened {
                     Ok(session) => return ask(&session).await,
                     Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
-                    Err(error) => last = Some(error),
+                    Err(error) => last_error = Some(error),
                 }
             }
         }
-        Err(last.unwrap_or_else(|| AgentError::Internal("no role was tried".into())))
+        Err(last_error.unwrap_or_else(|| AgentError::Internal("no role was tried".into())))
     }
 
-    /// Looks through all databases.
+    /// Runs the constraint, index and row checks on all databases.
     ///
     /// # Errors
-    /// When it was cancelled. What cannot be asked is a finding, or a check that was not run.
+    /// If the job is cancelled. A failed query is recorded as a finding, or as a check that was not run.
     pub async fn look_through(&self, role: &str, findings: &mut Findings) -> Result<Counted> {
-        let mut counted = Counted::default();
+        let mut counts = Counted::default();
         let mut open = Vec::new();
         match self.databases(role).await {
             Ok(databases) => {
-                counted.databases = u32::try_from(databases.len()).unwrap_or(u32::MAX);
+                counts.databases = u32::try_from(databases.len()).unwrap_or(u32::MAX);
                 open.extend(
                     databases
                         .into_iter()
@@ -145,23 +145,23 @@ impl Server<'_> {
                 for name in ["constraints", "indexes", "rows"] {
                     findings.not_run(name, format!("the databases cannot be listed: {why}"));
                 }
-                return Ok(counted);
+                return Ok(counts);
             }
         }
-        let (checked, closed) = (open.len(), counted.databases as usize - open.len());
-        let of = format!(
+        let (checked, closed) = (open.len(), counts.databases as usize - open.len());
+        let scope = format!(
             "{checked}, {closed} skipped for not accepting connections",
             checked = count_of(checked, "database")
         );
-        self.not_valid(role, &open, &of, "constraints", CONSTRAINTS, findings)
+        self.not_valid(role, &open, &scope, "constraints", CONSTRAINTS, findings)
             .await?;
-        self.not_valid(role, &open, &of, "indexes", INDEXES, findings)
+        self.not_valid(role, &open, &scope, "indexes", INDEXES, findings)
             .await?;
-        self.count(role, &open, &of, &mut counted, findings).await?;
-        Ok(counted)
+        self.count(role, &open, &scope, &mut counts, findings).await?;
+        Ok(counts)
     }
 
-    /// All of them, and whether they take connections.
+    /// Lists all databases, and whether each accepts connections.
     pub(super) async fn databases(&self, role: &str) -> Result<Vec<(String, bool)>> {
         let session = self.session(role, "template1").await?;
         let rows = session.rows("list the databases", DATABASES).await?;
@@ -170,18 +170,18 @@ impl Server<'_> {
             .collect()
     }
 
-    /// One kind of object that says of itself that it is not valid.
+    /// Runs one check for objects that are marked invalid. `scope` describes the databases that are checked.
     async fn not_valid(
         &self,
         role: &str,
         databases: &[String],
-        of: &str,
+        scope: &str,
         name: &str,
         query: &str,
         findings: &mut Findings,
     ) -> Result<()> {
         let before = findings.count;
-        let mut failed = None;
+        let mut incomplete_reason = None;
         for database in databases {
             let found = async {
                 let session = self.session(role, database).await?;
@@ -196,12 +196,12 @@ impl Server<'_> {
                         findings.add(what, why, fix);
                     }
                 }
-                Err(error) => note_failure(error, database, findings, &mut failed)?,
+                Err(error) => note_failure(error, database, findings, &mut incomplete_reason)?,
             }
         }
-        match failed {
-            Some(why) => findings.not_run(name, format!("incomplete ({of}): {why}")),
-            None => findings.checked(name, before, of),
+        match incomplete_reason {
+            Some(why) => findings.not_run(name, format!("incomplete ({scope}): {why}")),
+            None => findings.checked(name, before, scope),
         }
         Ok(())
     }
@@ -210,14 +210,14 @@ impl Server<'_> {
         &self,
         role: &str,
         databases: &[String],
-        of: &str,
-        counted: &mut Counted,
+        scope: &str,
+        counts: &mut Counted,
         findings: &mut Findings,
     ) -> Result<()> {
         let before = findings.count;
-        let (mut failed, mut unlogged) = (None, 0_u64);
+        let (mut incomplete_reason, mut unlogged) = (None, 0_u64);
         for database in databases {
-            let looked = async {
+            let listing = async {
                 let session = self.session(role, database).await?;
                 let tables = session
                     .rows("list the tables", &format!("{TABLES}{}", TABLES_MAX + 1))
@@ -228,48 +228,49 @@ impl Server<'_> {
                 let tables = tables.collect::<Result<Vec<(String, String, bool)>>>()?;
                 Ok::<_, AgentError>((session, tables))
             };
-            let (mut session, mut tables) = match looked.await {
-                Ok(looked) => looked,
+            let (mut session, mut tables) = match listing.await {
+                Ok(listing) => listing,
                 Err(error) => {
-                    note_failure(error, database, findings, &mut failed)?;
+                    note_failure(error, database, findings, &mut incomplete_reason)?;
                     continue;
                 }
             };
             if tables.len() as i64 > TABLES_MAX {
                 tables.pop();
-                failed = Some(format!("{database} has more than {TABLES_MAX} tables"));
+                incomplete_reason = Some(format!("{database} has more than {TABLES_MAX} tables"));
             }
             for (quoted, table, is_unlogged) in tables {
-                counted.tables += 1;
+                counts.tables += 1;
                 unlogged += u64::from(is_unlogged);
                 let query = format!("SELECT count(*) FROM ONLY {quoted}");
                 let rows = match session.row("count the rows", &query, &[]).await {
                     Ok(row) => column::<i64>(&row, 0)?,
                     Err(error) => {
-                        let place = format!("{database}, {table}");
-                        note_failure(error, &place, findings, &mut failed)?;
-                        // What ended the query may have ended the session.
+                        let location = format!("{database}, {table}");
+                        note_failure(error, &location, findings, &mut incomplete_reason)?;
+                        // The error may have closed the session.
                         match self.session(role, database).await {
                             Ok(fresh) => session = fresh,
                             Err(error) => {
-                                note_failure(error, database, findings, &mut failed)?;
+                                note_failure(error, database, findings, &mut incomplete_reason)?;
                                 break;
                             }
                         }
                         continue;
                     }
                 };
-                counted.add(database, table, rows.unsigned_abs());
+                counts.add(database, table, rows.unsigned_abs());
             }
         }
-        let mut detail = format!("read every page of every table, except out-of-line (TOAST) values; {of}");
+        let mut detail =
+            format!("read every page of every table, except out-of-line (TOAST) values; {scope}");
         if unlogged > 0 {
             detail.push_str(&format!(
                 "; {unlogged} (always empty after recovery)",
                 unlogged = count_of(unlogged, "unlogged table")
             ));
         }
-        match failed {
+        match incomplete_reason {
             Some(why) => findings.not_run("rows", format!("not all tables were counted: {why}")),
             None => findings.checked("rows", before, detail),
         }
@@ -280,15 +281,15 @@ impl Server<'_> {
 impl Counted {
     fn add(&mut self, database: &str, table: String, rows: u64) {
         self.rows += rows;
-        let at = self.largest.partition_point(|known| known.rows >= rows);
-        if at < LARGEST_MAX {
+        let index = self.largest.partition_point(|listed| listed.rows >= rows);
+        if index < LARGEST_MAX {
             self.largest.truncate(LARGEST_MAX - 1);
-            let found = TableRows {
+            let entry = TableRows {
                 database: database.into(),
                 table,
                 rows,
             };
-            self.largest.insert(at.min(self.largest.len()), found);
+            self.largest.insert(index.min(self.largest.len()), entry);
         }
     }
 }
@@ -297,25 +298,26 @@ async fn ask(session: &Session) -> Result<Known> {
     let role = session
         .row("query the bootstrap superuser", FIRST_ROLE, &[])
         .await?;
-    let about = session.row("query the server version", VERSION, &[]).await?;
-    let known = Known {
+    let version_row = session.row("query the server version", VERSION, &[]).await?;
+    let info = Known {
         role: column(&role, 0)?,
-        version: column(&about, 0)?,
-        last_commit_at: column(&about, 1)?,
+        version: column(&version_row, 0)?,
+        last_commit_at: column(&version_row, 1)?,
     };
     if column(&role, 1)? {
-        return Ok(known);
+        return Ok(info);
     }
     Err(AgentError::Server {
         action: "connect to the scratch server as a superuser",
         message: format!(
             "the role created by initdb, {:?}, cannot log in, and no other superuser is known",
-            known.role
+            info.role
         ),
         kind: ErrorKind::Denied,
     })
 }
 
+/// Returns the subject, reason and remedy of the finding for an invalid index or constraint.
 fn told(name: &str, database: &str, object: &str, table: &str) -> (String, String, String) {
     if name == "indexes" {
         return (
@@ -336,26 +338,27 @@ fn told(name: &str, database: &str, object: &str, table: &str) -> (String, Strin
     )
 }
 
-/// What the cluster's own data causes is a finding. What this machine lacks keeps a check from being whole.
+/// Records a failed query. An error caused by the cluster's data is a finding. Any other error, such as a missing
+/// library, makes the check incomplete.
 fn note_failure(
     error: AgentError,
-    place: &str,
+    location: &str,
     findings: &mut Findings,
-    failed: &mut Option<String>,
+    incomplete_reason: &mut Option<String>,
 ) -> Result<()> {
     let kind = error.kind();
     let text = unless_interrupted(error)?;
-    // A library of an extension that is not installed here.
-    let is_lacking = text.contains("$libdir");
-    if matches!(kind, ErrorKind::Corrupt | ErrorKind::Io) && !is_lacking {
-        findings.add(place, text, "restore it from a snapshot in which it is intact");
+    // An extension's library is not installed on this host.
+    let is_missing_library = text.contains("$libdir");
+    if matches!(kind, ErrorKind::Corrupt | ErrorKind::Io) && !is_missing_library {
+        findings.add(location, text, "restore it from a snapshot in which it is intact");
     } else {
-        failed.get_or_insert(format!("{place}: {text}"));
+        incomplete_reason.get_or_insert(format!("{location}: {text}"));
     }
     Ok(())
 }
 
-/// Why something failed, for people; passes the wish to stop on.
+/// Returns the error's message, but propagates a cancellation.
 fn unless_interrupted(error: AgentError) -> Result<String> {
     match error.kind() {
         ErrorKind::Interrupted => Err(error),
@@ -369,15 +372,15 @@ mod tests {
 
     #[test]
     fn tables_with_most_rows_are_listed() {
-        let mut counted = Counted::default();
+        let mut counts = Counted::default();
         for rows in (0..100).chain([1000, 5]) {
-            counted.add("shop", format!("public.t{rows}"), rows);
+            counts.add("shop", format!("public.t{rows}"), rows);
         }
-        assert_eq!(counted.largest.len(), LARGEST_MAX);
-        let rows: Vec<u64> = counted.largest.iter().map(|table| table.rows).collect();
+        assert_eq!(counts.largest.len(), LARGEST_MAX);
+        let rows: Vec<u64> = counts.largest.iter().map(|table| table.rows).collect();
         assert_eq!(rows[..3], [1000, 99, 98]);
         assert!(rows.is_sorted_by(|a, b| a >= b));
-        assert_eq!(counted.rows, 4950 + 1005);
+        assert_eq!(counts.rows, 4950 + 1005);
     }
 
     #[test]
@@ -388,14 +391,20 @@ mod tests {
             kind,
         };
         let mut findings = Findings::default();
-        let mut failed = None;
+        let mut incomplete_reason = None;
         let damaged = failure(ErrorKind::Corrupt, "invalid page in block 3");
-        note_failure(damaged, "shop, public.t", &mut findings, &mut failed).unwrap();
-        assert_eq!((findings.count, failed.clone()), (1, None));
-        let lacking = failure(ErrorKind::Io, "could not access file \"$libdir/x\"");
-        note_failure(lacking, "shop, public.u", &mut findings, &mut failed).unwrap();
+        note_failure(damaged, "shop, public.t", &mut findings, &mut incomplete_reason).unwrap();
+        assert_eq!((findings.count, incomplete_reason.clone()), (1, None));
+        let missing_library = failure(ErrorKind::Io, "could not access file \"$libdir/x\"");
+        note_failure(
+            missing_library,
+            "shop, public.u",
+            &mut findings,
+            &mut incomplete_reason,
+        )
+        .unwrap();
         assert_eq!(findings.count, 1);
-        assert!(failed.unwrap().starts_with("shop, public.u: "));
+        assert!(incomplete_reason.unwrap().starts_with("shop, public.u: "));
         let stopped = AgentError::Interrupted("x".into());
         assert!(note_failure(stopped, "shop", &mut findings, &mut None).is_err());
     }

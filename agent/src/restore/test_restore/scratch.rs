@@ -1,8 +1,9 @@
-//! The directory of one test restore below the agent's scratch, and what becomes of those that were left behind.
+//! Creates and removes the directory of one test restore below the agent's scratch directory, and cleans up leftover
+//! ones.
 //!
-//! What is removed must be ours beyond doubt: a directory whose name we give, that belongs to us, with our mark in it. The
-//! mark is locked while a process works there, so that an agent that starts beside another one leaves that one's alone. It goes
-//! last: whatever ends the removal, the next start goes on with it.
+//! A directory is removed only if it is certainly the agent's: it has the expected name and owner, and contains the
+//! marker file. The marker is locked while a process uses the directory, so that a second agent on the host leaves it
+//! alone. The marker is deleted last, so that an interrupted removal resumes at the next start.
 
 use super::files;
 use crate::error::{AgentError, Result};
@@ -26,95 +27,98 @@ use std::{
     time::Duration,
 };
 
-/// How names of such directories begin; the job's id follows.
+/// The prefix of the directory names. The job ID follows it.
 const PREFIX: &str = "test-";
-/// The mark.
+/// The name of the marker file.
 pub(super) const MARK: &str = ".holdfast-test-restore";
-/// The server's user passes through, and lists nothing.
+/// Lets the server's user traverse the directory, but not list it.
 const DIR_MODE: u32 = 0o711;
-/// Times that a removal is begun anew: a server that was just killed may still make a file.
+/// Maximum number of retries of a removal. A server that was just killed may still create a file.
 const REMOVALS: u32 = 20;
-/// Between two of them.
+/// The pause between two removal attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A directory that is ours, until it is removed.
+/// The scratch directory of one job.
 #[derive(Debug)]
 pub struct Scratch {
     path: PathBuf,
     held: Held,
-    /// Locked: closed by the end of this process, however it ends.
+    /// The locked marker file. The lock is released when this process exits, for any reason.
     mark: File,
-    /// Nobody requested the test, so it may use only a part of the free space.
+    /// The test was started automatically, so it may use only part of the free space.
     pub(super) is_automatic: bool,
 }
 
 impl Scratch {
-    /// Makes one for a job.
+    /// Creates the scratch directory of a job.
     ///
     /// # Errors
-    /// When it cannot be made, or is there.
+    /// If it cannot be created, or already exists.
     pub fn make(root: &Path, job: JobId) -> Result<Self> {
         Self::make_named(root, format!("{PREFIX}{job}"), job)
     }
 
-    /// As [`Self::make`], with a name that consists of one path component.
+    /// Like [`Self::make`], but with a given name, which must be a single path component.
     pub(super) fn make_named(root: &Path, name: String, job: JobId) -> Result<Self> {
         let path = root.join(&name);
-        let above = open_or_make(root).map_err(AgentError::io("create", root))?;
-        let dir = make_in(&above, name.as_ref()).map_err(AgentError::io("create", &path))?;
-        let held = Held {
-            above,
+        let parent = open_or_make(root).map_err(AgentError::io("create", root))?;
+        let dir = make_in(&parent, name.as_ref()).map_err(AgentError::io("create", &path))?;
+        let handle = Held {
+            above: parent,
             name: name.into(),
             dir,
         };
-        let at = path.join(MARK);
-        let mut mark = OpenOptions::new()
+        let marker_path = path.join(MARK);
+        let mut marker = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(held.way().join(MARK))
-            .map_err(AgentError::io("create", &at))?;
-        flock(&mark, FlockOperation::NonBlockingLockExclusive).map_err(AgentError::io("lock", &at))?;
+            .open(handle.way().join(MARK))
+            .map_err(AgentError::io("create", &marker_path))?;
+        flock(&marker, FlockOperation::NonBlockingLockExclusive)
+            .map_err(AgentError::io("lock", &marker_path))?;
         let text =
             format!("A test restore of a Holdfast agent, job {job}. The agent removes this directory.\n");
-        mark.write_all(text.as_bytes())
-            .and_then(|()| mark.sync_all())
-            .map_err(AgentError::io("write", &at))?;
-        for dir in [&held.dir, &held.above] {
+        marker
+            .write_all(text.as_bytes())
+            .and_then(|()| marker.sync_all())
+            .map_err(AgentError::io("write", &marker_path))?;
+        for dir in [&handle.dir, &handle.above] {
             rustix::fs::fsync(dir).map_err(AgentError::io("sync", &path))?;
         }
         Ok(Self {
             path,
-            held,
-            mark,
+            held: handle,
+            mark: marker,
             is_automatic: false,
         })
     }
 
-    /// Its path, for a server that works there.
+    /// The directory's path, for use by a server that runs in it.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The way to it for this process, which is root: whoever owns a directory above it may put another one there.
+    /// A path through the open file descriptor, for use by this process. It runs as root, and the owner of an ancestor
+    /// directory could otherwise substitute another directory.
     #[must_use]
     pub fn way(&self) -> PathBuf {
         self.held.way()
     }
 
-    /// Where it is, through no link.
+    /// The directory's path with all symlinks resolved.
     ///
     /// # Errors
-    /// Without `/proc`.
+    /// If `/proc` is not available.
     pub fn place(&self) -> Result<PathBuf> {
         place_of(&self.held.dir).map_err(AgentError::io("resolve", &self.path))
     }
 
-    /// Stops what still runs from there, and removes it. On a thread that may wait.
+    /// Stops the processes that still run in the directory, and removes it. Blocks.
     ///
     /// # Errors
-    /// When something stays; the agent's next start tries again.
+    /// If the removal is incomplete. The agent retries at its next start.
     pub fn remove(self) -> Result<()> {
         let removed = self.held.remove(&self.path);
         drop(self.mark);
@@ -122,7 +126,7 @@ impl Scratch {
     }
 }
 
-/// A directory and the one that it is in, both open.
+/// An open directory together with its open parent.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) above: OwnedFd,
@@ -135,16 +139,18 @@ impl Held {
         PathBuf::from(format!("/proc/self/fd/{}", self.dir.as_raw_fd()))
     }
 
-    /// Stops what runs from it, and removes it, its mark last. Links are removed, not followed.
+    /// Stops the processes that run in the directory and removes it, the marker last. Symlinks are removed, not
+    /// followed.
     pub(super) fn remove(&self, path: &Path) -> Result<()> {
-        let mut left = REMOVALS;
+        let mut retries_left = REMOVALS;
         loop {
-            let place = place_of(&self.dir).map_err(AgentError::io("resolve", path))?;
-            scratch_processes::stop(&place).map_err(AgentError::io("stop the server that runs in", path))?;
+            let real_path = place_of(&self.dir).map_err(AgentError::io("resolve", path))?;
+            scratch_processes::stop(&real_path)
+                .map_err(AgentError::io("stop the server that runs in", path))?;
             match self.remove_once(path) {
                 Ok(()) => return Ok(()),
-                Err(error) if left == 0 => return Err(error),
-                Err(_) => left -= 1,
+                Err(error) if retries_left == 0 => return Err(error),
+                Err(_) => retries_left -= 1,
             }
             files::unlock(&self.dir);
             thread::park_timeout(PAUSE);
@@ -175,61 +181,65 @@ impl Held {
 
 pub(super) const AS_DIR: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// The directory that the configuration names; only it itself is made.
+/// Opens the configured scratch directory, creating it if necessary. Its parent must exist.
 pub(super) fn open_or_make(root: &Path) -> io::Result<OwnedFd> {
     match rustix::fs::open(root, AS_DIR, Mode::empty()) {
         Err(Errno::NOENT) => {}
         opened => return Ok(opened?),
     }
-    let (Some(above), Some(name)) = (root.parent(), root.file_name()) else {
+    let (Some(parent), Some(name)) = (root.parent(), root.file_name()) else {
         return Err(ErrorKind::NotFound.into());
     };
-    make_in(&rustix::fs::open(above, AS_DIR, Mode::empty())?, name)
+    make_in(&rustix::fs::open(parent, AS_DIR, Mode::empty())?, name)
 }
 
-/// Makes a directory that others pass through, whatever this process would mask.
-pub(super) fn make_in(above: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+/// Creates a directory that other users can traverse, regardless of the umask.
+pub(super) fn make_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     let mode = Mode::from_raw_mode(DIR_MODE);
-    mkdirat(above, name, mode)?;
-    let dir = openat(above, name, AS_DIR | OFlags::NOFOLLOW, Mode::empty())?;
+    mkdirat(parent, name, mode)?;
+    let dir = openat(parent, name, AS_DIR | OFlags::NOFOLLOW, Mode::empty())?;
     fchmod(&dir, mode)?;
     Ok(dir)
 }
 
-/// The same in a directory of ours.
+/// Like `make_in`, for a path whose parent directory belongs to the agent.
 pub(super) fn make_dir(path: &Path) -> Result<()> {
-    let (above, name) = (
+    let (parent, name) = (
         path.parent().unwrap_or(path),
         path.file_name().unwrap_or_default(),
     );
-    let made = rustix::fs::open(above, AS_DIR, Mode::empty())
+    let made = rustix::fs::open(parent, AS_DIR, Mode::empty())
         .map_err(io::Error::from)
-        .and_then(|above| make_in(&above, name));
+        .and_then(|parent| make_in(&parent, name));
     made.map(drop).map_err(AgentError::io("create", path))
 }
 
-/// Removes what earlier processes left behind, and nothing else. On a thread that may wait.
+/// Removes the test restore directories that earlier processes left behind, and nothing else. Blocks.
 ///
 /// # Errors
-/// When the directory cannot be listed. What cannot be removed is told, and stays for the next time.
+/// If `root` cannot be listed. A directory that cannot be removed is logged and retried at the next start.
 pub fn clear(root: &Path) -> Result<()> {
-    let above = match rustix::fs::open(root, AS_DIR, Mode::empty()) {
-        Ok(above) => above,
+    let parent = match rustix::fs::open(root, AS_DIR, Mode::empty()) {
+        Ok(parent) => parent,
         Err(Errno::NOENT) => return Ok(()),
         Err(errno) => return Err(AgentError::io("list", root)(errno)),
     };
-    let way = format!("/proc/self/fd/{}", above.as_raw_fd());
-    for entry in fs::read_dir(way).map_err(AgentError::io("list", root))? {
+    let fd_path = format!("/proc/self/fd/{}", parent.as_raw_fd());
+    for entry in fs::read_dir(fd_path).map_err(AgentError::io("list", root))? {
         let name = entry.map_err(AgentError::io("list", root))?.file_name();
         let path = root.join(&name);
-        let Ok(dir) = openat(&above, &name, AS_DIR | OFlags::NOFOLLOW, Mode::empty()) else {
+        let Ok(dir) = openat(&parent, &name, AS_DIR | OFlags::NOFOLLOW, Mode::empty()) else {
             continue;
         };
-        let above = above.try_clone().map_err(AgentError::io("open", root))?;
-        let held = Held { above, name, dir };
-        let (seen, lock) = Seen::of(&held);
-        match seen.decide() {
-            Decision::Remove => match held.remove(&path) {
+        let parent = parent.try_clone().map_err(AgentError::io("open", root))?;
+        let handle = Held {
+            above: parent,
+            name,
+            dir,
+        };
+        let (status, lock) = Seen::of(&handle);
+        match status.decide() {
+            Decision::Remove => match handle.remove(&path) {
                 Ok(()) => tracing::info!(path = %path.display(), "removed a leftover test restore directory"),
                 Err(error) => {
                     tracing::warn!(%error, "cannot remove a leftover test restore directory; will retry at the next start");
@@ -245,27 +255,27 @@ pub fn clear(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What was seen of an entry.
+/// The facts about a directory that decide whether it may be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Seen {
     is_named_so: bool,
-    /// A directory, no link to one, and made by whom this process runs as.
+    /// It is a directory, not a symlink, and is owned by this process's user.
     is_our_dir: bool,
     is_empty: bool,
     mark: Mark,
 }
 
-/// The mark in a directory.
+/// The state of a directory's marker file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mark {
     Absent,
-    /// Nobody holds it.
+    /// No process has locked it.
     Free,
-    /// A process works there.
+    /// A process is using the directory.
     Held,
 }
 
-/// What becomes of an entry.
+/// The action for a directory found during cleanup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {
     Remove,
@@ -274,32 +284,33 @@ enum Decision {
 }
 
 impl Seen {
-    /// Looks, and holds the mark, so that nobody begins there meanwhile.
-    fn of(held: &Held) -> (Self, Option<File>) {
-        let name = held.name.to_str();
-        let is_named_so = name
+    /// Inspects a directory. Also returns the locked marker, so that no other process starts using the directory
+    /// meanwhile.
+    fn of(handle: &Held) -> (Self, Option<File>) {
+        let name = handle.name.to_str();
+        let has_test_name = name
             .and_then(|name| name.strip_prefix(PREFIX))
             .is_some_and(|id| id.parse::<JobId>().is_ok());
-        let ours = rustix::process::geteuid().as_raw();
-        let is_our_dir = rustix::fs::fstat(&held.dir).is_ok_and(|about| about.st_uid == ours);
-        let mut seen = Self {
-            is_named_so,
+        let own_uid = rustix::process::geteuid().as_raw();
+        let is_our_dir = rustix::fs::fstat(&handle.dir).is_ok_and(|stat| stat.st_uid == own_uid);
+        let mut status = Self {
+            is_named_so: has_test_name,
             is_our_dir,
             is_empty: false,
             mark: Mark::Absent,
         };
-        if !(is_named_so && is_our_dir) {
-            return (seen, None);
+        if !(has_test_name && is_our_dir) {
+            return (status, None);
         }
-        seen.is_empty = fs::read_dir(held.way()).is_ok_and(|mut entries| entries.next().is_none());
-        let Ok(mark) = open_file(&held.dir, MARK.as_bytes()) else {
-            return (seen, None);
+        status.is_empty = fs::read_dir(handle.way()).is_ok_and(|mut entries| entries.next().is_none());
+        let Ok(marker) = open_file(&handle.dir, MARK.as_bytes()) else {
+            return (status, None);
         };
-        seen.mark = match flock(&mark, FlockOperation::NonBlockingLockExclusive) {
+        status.mark = match flock(&marker, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Mark::Free,
             Err(_) => Mark::Held,
         };
-        (seen, Some(mark))
+        (status, Some(marker))
     }
 
     fn decide(self) -> Decision {
@@ -312,7 +323,8 @@ impl Seen {
             } => Decision::NotOurs,
             Self { mark: Mark::Held, .. } => Decision::InUse,
             Self { mark: Mark::Free, .. } => Decision::Remove,
-            // A process ended between making the directory and marking it, or between removing the mark and the directory.
+            // A process exited between creating the directory and its marker, or between removing the marker and the
+            // directory.
             Self { is_empty: true, .. } => Decision::Remove,
             Self { is_empty: false, .. } => Decision::NotOurs,
         }
@@ -325,25 +337,25 @@ mod tests {
 
     #[test]
     fn only_what_is_ours_beyond_doubt_is_removed() {
-        let ours = Seen {
+        let removable = Seen {
             is_named_so: true,
             is_our_dir: true,
             is_empty: false,
             mark: Mark::Free,
         };
-        assert_eq!(ours.decide(), Decision::Remove);
-        for (seen, decision) in [
+        assert_eq!(removable.decide(), Decision::Remove);
+        for (status, decision) in [
             (
                 Seen {
                     mark: Mark::Held,
-                    ..ours
+                    ..removable
                 },
                 Decision::InUse,
             ),
             (
                 Seen {
                     mark: Mark::Absent,
-                    ..ours
+                    ..removable
                 },
                 Decision::NotOurs,
             ),
@@ -351,21 +363,21 @@ mod tests {
                 Seen {
                     mark: Mark::Absent,
                     is_empty: true,
-                    ..ours
+                    ..removable
                 },
                 Decision::Remove,
             ),
             (
                 Seen {
                     is_named_so: false,
-                    ..ours
+                    ..removable
                 },
                 Decision::NotOurs,
             ),
             (
                 Seen {
                     is_our_dir: false,
-                    ..ours
+                    ..removable
                 },
                 Decision::NotOurs,
             ),
@@ -374,12 +386,12 @@ mod tests {
                     is_our_dir: false,
                     is_empty: true,
                     mark: Mark::Absent,
-                    ..ours
+                    ..removable
                 },
                 Decision::NotOurs,
             ),
         ] {
-            assert_eq!(seen.decide(), decision, "{seen:?}");
+            assert_eq!(status.decide(), decision, "{status:?}");
         }
     }
 
@@ -389,12 +401,12 @@ mod tests {
         let root = dir.path().join("scratch");
         clear(&root).unwrap();
         let scratch = Scratch::make(&root, JobId::generate()).unwrap();
-        let left = scratch.path().to_owned();
-        fs::create_dir_all(left.join("data/base")).unwrap();
+        let leftover = scratch.path().to_owned();
+        fs::create_dir_all(leftover.join("data/base")).unwrap();
         let outside = dir.path().join("outside");
         fs::create_dir_all(&outside).unwrap();
         fs::write(outside.join("file"), "x").unwrap();
-        std::os::unix::fs::symlink(&outside, left.join("data/link")).unwrap();
+        std::os::unix::fs::symlink(&outside, leftover.join("data/link")).unwrap();
 
         let others = [
             root.join("test-restore"),
@@ -406,14 +418,14 @@ mod tests {
         }
         let link = root.join(format!("test-{}", JobId::generate()));
         std::os::unix::fs::symlink(&outside, &link).unwrap();
-        let begun = root.join(format!("test-{}", JobId::generate()));
-        fs::create_dir(&begun).unwrap();
+        let unmarked = root.join(format!("test-{}", JobId::generate()));
+        fs::create_dir(&unmarked).unwrap();
 
         clear(&root).unwrap();
-        assert!(left.exists(), "someone works there");
+        assert!(leftover.exists(), "a directory in use must be kept");
         drop(scratch);
         clear(&root).unwrap();
-        assert!(!left.exists() && !begun.exists());
+        assert!(!leftover.exists() && !unmarked.exists());
         assert!(outside.join("file").exists() && link.symlink_metadata().is_ok());
         assert!(others.iter().all(|other| other.join("kept").exists()));
     }

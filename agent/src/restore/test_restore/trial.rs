@@ -1,4 +1,5 @@
-//! One trial, from the first byte to what was found; whoever calls it removes what it leaves.
+//! One trial restore of a PostgreSQL cluster: restores the files, starts the server and runs the checks. The caller
+//! cleans up afterwards.
 
 use super::{
     amcheck, blocking,
@@ -34,35 +35,35 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Room for what the server makes of its own: segments to write to, and its log. In segments of WAL.
+/// Extra space for the server's own new WAL and its log, measured in WAL segments.
 const SEGMENTS_SPARE: u64 = 8;
 
-/// What is in its directory.
+/// The names of the entries in the scratch directory.
 const DATA_DIR: &str = "data";
 const TABLESPACES: &str = "tablespaces";
 pub(super) const SOCKET: &str = "s";
 const SETTINGS: &str = "postgresql.conf";
 const ACCESS: &str = "pg_hba.conf";
-/// In the data directory: what servers read in any case.
+/// The settings file in the data directory, which the server always reads.
 const AUTO: &str = "postgresql.auto.conf";
 
-/// What a trial works on.
+/// The inputs of a trial.
 pub struct Trial<'a> {
     pub context: &'a JobContext,
     pub source: &'a SourceRef,
     pub opened: &'a Opened,
     pub backup: &'a Backup,
-    /// Ours alone.
+    /// The directory that only this trial uses.
     pub scratch: &'a Scratch,
     /// Whether to check indexes and tables. A drill does not, because that is not part of the time to recover.
     pub checks_data: bool,
 }
 
 impl Trial<'_> {
-    /// Restores, starts, looks.
+    /// Restores the cluster, starts the server and checks it.
     ///
     /// # Errors
-    /// When nothing can be said of the snapshot.
+    /// If no verdict on the snapshot was reached.
     pub async fn run(&self, recovery: Option<Recovery>) -> Result<JobResult> {
         let mut findings = Findings::default();
         let mut report = TestReport {
@@ -85,7 +86,7 @@ impl Trial<'_> {
         };
         Ok(JobResult {
             stats: Some(counts(&restored.report)),
-            // A drill measures its RPO by this.
+            // A drill uses this to measure its RPO.
             cluster: (!self.checks_data).then(|| ClusterReport {
                 replayed: restored.told(self.backup).replayed,
                 ..ClusterReport::default()
@@ -94,7 +95,7 @@ impl Trial<'_> {
         })
     }
 
-    /// Refuses a place where no server of the cluster's user could run, before anything is written.
+    /// Before anything is written, checks that a server could run in the scratch directory as the cluster's user.
     fn check_place(&self) -> Result<()> {
         if !scratch_settings::fits_socket(&self.socket()) {
             return Err(AgentError::NotAllowed(format!(
@@ -118,15 +119,15 @@ impl Trial<'_> {
                 "the cluster's files belong to root, and PostgreSQL cannot run as root",
             )));
         }
-        for above in self.scratch.path().ancestors() {
-            let about = fs::metadata(above).map_err(AgentError::io("inspect", above))?;
-            if !may_enter((about.mode(), about.uid(), about.gid()), uid, gid) {
+        for ancestor in self.scratch.path().ancestors() {
+            let metadata = fs::metadata(ancestor).map_err(AgentError::io("inspect", ancestor))?;
+            if !may_enter((metadata.mode(), metadata.uid(), metadata.gid()), uid, gid) {
                 return Err(AgentError::NotAllowed(format!(
                     "the server runs as user {uid}, who cannot access {} (mode {:o}): set `scratch` in \
                      agent.toml to another directory, such as /var/lib/holdfast-scratch, or grant access: chmod \
                      o+x {0}",
-                    above.display(),
-                    about.mode() & 0o7777
+                    ancestor.display(),
+                    metadata.mode() & 0o7777
                 )));
             }
         }
@@ -157,19 +158,22 @@ impl Trial<'_> {
                 .collect(),
             in_place: false,
             recover_to,
-            // The trial refuses every tablespace that the WAL makes.
+            // The trial itself rejects any tablespace that the WAL creates.
             guards_tablespaces: false,
             accept_loss: false,
             checks_space: false,
-            // Whatever has come into its place meanwhile.
+            // Confine the restore to this directory, even if its path has been redirected meanwhile.
             allowed: Some(AllowedTargets::new(&[self.scratch.place()?])),
         };
-        // The server's user passes through it to the tablespaces.
+        // The server's user must be able to traverse this directory to reach the tablespaces.
         scratch::make_dir(&self.scratch.way().join(TABLESPACES))?;
-        let looked = self.place(&request, true).await?;
+        let preview = self.place(&request, true).await?;
         let need = needed(
-            looked.report.bytes,
-            looked.way.as_ref().map_or(0, |way| way.bytes),
+            preview.report.bytes,
+            preview
+                .way
+                .as_ref()
+                .map_or(0, |recovery_path| recovery_path.bytes),
             u64::from(self.backup.manifest.wal_segment_size.bytes()),
         );
         super::headroom::check_space(need, self.scratch)?;
@@ -180,16 +184,16 @@ impl Trial<'_> {
     async fn place(&self, request: &Request, dry_run: bool) -> Result<PostgresReport, Failure> {
         let progress = Arc::new(Progress::default());
         let options = job::options(self.context, &progress, dry_run);
-        let placing = restoring::restore(&self.opened.snapshot, self.backup, request.clone(), options);
-        let placed = if dry_run {
-            placing.await
+        let restore = restoring::restore(&self.opened.snapshot, self.backup, request.clone(), options);
+        let result = if dry_run {
+            restore.await
         } else {
             tokio::select! {
-                placed = placing => placed,
+                result = restore => result,
                 never = job::follow(self.context, &progress) => match never {},
             }
         };
-        placed.map_err(Failure::of)
+        result.map_err(Failure::of)
     }
 
     async fn start_and_look(
@@ -244,7 +248,11 @@ impl Trial<'_> {
             ),
         );
         report.recovered = Some(recovered);
-        if let Some(missing) = restored.way.as_ref().and_then(|way| way.missing.as_ref()) {
+        if let Some(missing) = restored
+            .way
+            .as_ref()
+            .and_then(|recovery_path| recovery_path.missing.as_ref())
+        {
             findings.add(
                 "WAL",
                 format!("the archive is incomplete from this point: {missing}"),
@@ -272,10 +280,11 @@ impl Trial<'_> {
         isolation::examine(&server, &self.roles(), network).await
     }
 
-    /// Files of settings that are ours, and a directory for the socket that only the server's user and root enter.
+    /// Writes the trial's own configuration files, and creates a socket directory that only the server's user and root
+    /// can enter.
     fn write_settings(&self, data: &DataDir, extensions: &str) -> Result<()> {
-        let (way, run_as) = (self.scratch.way(), data.owner());
-        let socket = way.join(SOCKET);
+        let (scratch_dir, run_as) = (self.scratch.way(), data.owner());
+        let socket = scratch_dir.join(SOCKET);
         DirBuilder::new()
             .mode(0o700)
             .create(&socket)
@@ -293,15 +302,15 @@ impl Trial<'_> {
             &self.path(ACCESS),
         )? + extensions;
         for (name, text) in [(SETTINGS, text.as_str()), (ACCESS, scratch_settings::ACCESS)] {
-            let path = way.join(name);
+            let path = scratch_dir.join(name);
             fs::write(&path, text).map_err(AgentError::io("write", &path))?;
-            // The server's user reads them, and nobody but us writes them.
+            // The server's user may read these files, but only the agent may write them.
             fs::set_permissions(&path, fs::Permissions::from_mode(0o644))
                 .map_err(AgentError::io("set the mode of", &path))?;
         }
-        let found = data.read(AUTO, PG_SETTINGS_MAX + 1).map_err(error::lift)?;
-        let kept = scratch_settings::recovery_only(&found.unwrap_or_default())?;
-        data.write(AUTO, &kept).map_err(error::lift)
+        let original = data.read(AUTO, PG_SETTINGS_MAX + 1).map_err(error::lift)?;
+        let filtered = scratch_settings::recovery_only(&original.unwrap_or_default())?;
+        data.write(AUTO, &filtered).map_err(error::lift)
     }
 
     async fn start(&self, network: Network) -> Result<Started, RestoreError> {
@@ -336,7 +345,7 @@ impl Trial<'_> {
             version,
             last_commit_at,
         } = match server.known(&self.roles()).await {
-            Ok(known) => known,
+            Ok(info) => info,
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
                 for name in [amcheck::NAME, "constraints", "indexes", "rows"] {
@@ -352,15 +361,15 @@ impl Trial<'_> {
         if !self.checks_data {
             return Ok(());
         }
-        let elsewhere = Elsewhere::ask(&server, &role, self.backup.manifest.version).await?;
-        self.amcheck(run_as, &role, elsewhere, findings).await?;
-        let counted = server.look_through(&role, findings).await?;
-        (report.databases, report.tables, report.rows) = (counted.databases, counted.tables, counted.rows);
-        report.largest = counted.largest;
+        let mismatches = Elsewhere::ask(&server, &role, self.backup.manifest.version).await?;
+        self.amcheck(run_as, &role, mismatches, findings).await?;
+        let counts = server.look_through(&role, findings).await?;
+        (report.databases, report.tables, report.rows) = (counts.databases, counts.tables, counts.rows);
+        report.largest = counts.largest;
         Ok(())
     }
 
-    /// Blocks whose checksums were wrong already when the cluster was backed up.
+    /// Reports the blocks whose checksums were already invalid when the cluster was backed up.
     fn damaged_at_backup(&self, findings: &mut Findings) {
         let manifest = &self.backup.manifest;
         if !manifest.data_checksums {
@@ -386,33 +395,33 @@ impl Trial<'_> {
         &self,
         run_as: RunAs,
         role: &str,
-        elsewhere: Elsewhere,
+        mismatches: Elsewhere,
         findings: &mut Findings,
     ) -> Result<()> {
         let (data, socket, role) = (self.data(), self.socket(), role.to_owned());
         let (major, cancel) = (self.backup.manifest.version, Arc::clone(&self.context.cancel));
-        let mut taken = std::mem::take(findings);
+        let mut collected = std::mem::take(findings);
         *findings = blocking(move || {
             let Some(programs) = restoring::programs(major, run_as) else {
-                taken.not_run(amcheck::NAME, "the server programs are no longer available");
-                return Ok(taken);
+                collected.not_run(amcheck::NAME, "the server programs are no longer available");
+                return Ok(collected);
             };
-            let reach = amcheck::Reach {
+            let options = amcheck::Reach {
                 socket: &socket,
                 port: scratch_settings::PORT,
                 role: &role,
-                elsewhere: Arc::new(elsewhere),
+                elsewhere: Arc::new(mismatches),
             };
             let program = programs.join("pg_amcheck");
             let is_cancelled = || cancel.load(Ordering::Relaxed);
-            amcheck::run(&program, run_as, &reach, &data, is_cancelled, &mut taken)?;
-            Ok(taken)
+            amcheck::run(&program, run_as, &options, &data, is_cancelled, &mut collected)?;
+            Ok(collected)
         })
         .await?;
         Ok(())
     }
 
-    /// Roles that may be there: as which the agent backs the cluster up, if it is this agent's.
+    /// Roles that probably exist in the cluster: the one that this agent uses to back it up, if there is one.
     fn roles(&self) -> Vec<String> {
         let configured = crate::config::postgres::archiving_section(
             &self.context.config,
@@ -441,7 +450,7 @@ impl Trial<'_> {
 
 /// Why a restore failed.
 enum Failure {
-    /// The snapshot's own doing.
+    /// The snapshot itself is at fault.
     OfSnapshot(RestoreError),
     Other(AgentError),
 }
@@ -462,15 +471,15 @@ impl From<AgentError> for Failure {
     }
 }
 
-/// Bytes that a trial takes at most: files of the snapshot; WAL of the journal, and as much again for what replaying it adds; and
-/// what the server makes of its own.
+/// The maximum space that a trial needs: the snapshot's files, the journal's WAL, the same amount again for the growth
+/// caused by replay, and the server's own files.
 fn needed(files: u64, wal: u64, segment: u64) -> u64 {
     files
         .saturating_add(wal.saturating_mul(2))
         .saturating_add(segment.saturating_mul(SEGMENTS_SPARE))
 }
 
-/// Whether a user of one group may pass a directory of that mode, user and group.
+/// Whether a user with a single group may traverse a directory with this mode, owner and group.
 fn may_enter((mode, owner, group): (u32, u32, u32), uid: u32, gid: u32) -> bool {
     let bit = if owner == uid {
         0o100
@@ -498,12 +507,16 @@ mod tests {
 
     #[test]
     fn directories_let_their_owner_group_or_others_pass() {
-        for (mode, may) in [(0o700, false), (0o711, true), (0o755, true), (0o710, false)] {
-            assert_eq!(may_enter((0o040_000 | mode, 0, 0), 101, 102), may, "{mode:o}");
+        for (mode, is_allowed) in [(0o700, false), (0o711, true), (0o755, true), (0o710, false)] {
+            assert_eq!(
+                may_enter((0o040_000 | mode, 0, 0), 101, 102),
+                is_allowed,
+                "{mode:o}"
+            );
         }
         assert!(may_enter((0o710, 0, 102), 101, 102));
         assert!(may_enter((0o100, 101, 0), 101, 102));
-        // The owner's bit counts, even where others have more.
+        // For the owner only the owner's bit counts, even if others have more rights.
         assert!(!may_enter((0o011, 101, 0), 101, 102));
     }
 }

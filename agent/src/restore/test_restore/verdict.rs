@@ -1,4 +1,4 @@
-//! What a test restore comes to, and which failures say something of the snapshot.
+//! Builds the verdict of a test restore, and separates failures of the snapshot from failures of the host.
 
 use super::findings::Findings;
 use crate::error::{self, AgentError};
@@ -7,11 +7,12 @@ use holdfast_net::Fault;
 use holdfast_proto::v1::{JobResult, TestReport};
 use holdfast_restore::{RestoreError, postgres::PostgresError};
 
-/// Most of a failed test's error that is kept, in characters: how it begins, and how it ends, which is where a server's log says why.
+/// The number of characters kept from the start and from the end of a long error. The end is where a server's log gives
+/// the reason.
 const ERROR_HEAD: usize = 200;
 const ERROR_TAIL: usize = 700;
 
-/// What a server says in a line that ends it when this machine is the reason: it lacks room, memory, processes or files, or has a
+/// Messages in a fatal log line that blame the host: a lack of disk space, memory, processes or file descriptors, or a
 /// bad disk.
 const OF_THIS_MACHINE: [&str; 13] = [
     "No space left on device",
@@ -24,18 +25,19 @@ const OF_THIS_MACHINE: [&str; 13] = [
     "out of memory",
     "could not create shared memory segment",
     "could not map anonymous shared memory",
-    // WAL of an extension, whose library a scratch server does not load.
+    // The WAL belongs to an extension whose library a scratch server does not load.
     "resource manager with ID",
     LOCALE_MISSING,
-    // By the kernel, as a rule, when memory is short.
+    // This is usually the kernel's out-of-memory killer.
     "was terminated by signal 9",
 ];
-/// What a server says of a database whose locale is not installed.
+/// The server's message for a database whose locale is not installed.
 const LOCALE_MISSING: &str = "locale is incompatible with operating system";
-/// How lines begin that can end a server, behind their time. Others may quote what is in WAL.
+/// The severities of log lines that can terminate a server. Other lines may quote WAL contents.
 const GRAVE: [&str; 3] = ["FATAL:  ", "PANIC:  ", "ERROR:  "];
 
-/// There is no verdict where nothing was found because no table could be read, or a database not be entered on this machine.
+/// Fails if the test found nothing only because no table could be read, or a database could not be opened on this host.
+/// Such a test has no verdict.
 pub fn check_tried(report: &TestReport, findings: &Findings) -> Result<(), AgentError> {
     let unread = findings
         .checks
@@ -55,29 +57,30 @@ pub fn check_tried(report: &TestReport, findings: &Findings) -> Result<(), Agent
     }
 }
 
-/// The server recovered and was looked at.
+/// The result for a restore that finished and was checked.
 pub fn looked_at(report: TestReport, findings: Findings) -> JobResult {
     let verdict = if findings.count == 0 { "ok" } else { "findings" };
     ended(report, findings, verdict, String::new())
 }
 
-/// The cluster could not be brought back, or its server did not recover: the snapshot failed its test.
+/// The result for a failed test: the cluster could not be restored, or its server did not recover.
 pub fn failed(report: TestReport, findings: Findings, why: &RestoreError) -> JobResult {
     incomplete(report, findings, &told(why))
 }
 
-/// The same when files are missing.
+/// The result for a test that failed for the given reason, such as missing files.
 pub fn incomplete(report: TestReport, mut findings: Findings, why: &str) -> JobResult {
     findings.count += 1;
     ended(report, findings, "failed", shortened(why))
 }
 
-/// Why a server did not recover. Its log goes with the scratch directory, and is not for controllers: its end goes to this agent's log.
+/// Describes an error for the controllers. They must not see the server's log, which is deleted with the scratch
+/// directory, so its end is written to the agent's log instead.
 fn told(error: &RestoreError) -> String {
     match error {
-        RestoreError::Postgres(error @ PostgresError::NotRecovered { said, .. }) => {
+        RestoreError::Postgres(error @ PostgresError::NotRecovered { said: log_tail, .. }) => {
             tracing::warn!(
-                server_log = said,
+                server_log = log_tail,
                 "the test restore server exited before recovery finished"
             );
             format!(
@@ -120,13 +123,15 @@ fn ended(report: TestReport, findings: Findings, verdict: &str, error: String) -
     }
 }
 
-/// Whether a failure is the snapshot's own, or the journal's. All others are of this machine, of the way to the controllers, or of
-/// what was asked for: nothing is said of the snapshot then.
+/// Whether a failure is caused by the snapshot or its journal. Failures of the host, the connection to the controllers
+/// or the request say nothing about the snapshot.
 pub fn is_of_snapshot(error: &RestoreError) -> bool {
     match error {
         RestoreError::Missing { .. } | RestoreError::Damaged { .. } | RestoreError::BadTree(_) => true,
         RestoreError::At { source, .. } => is_of_snapshot(source),
-        RestoreError::Postgres(PostgresError::NotRecovered { said, .. }) => !is_of_this_machine(said),
+        RestoreError::Postgres(PostgresError::NotRecovered { said: log_tail, .. }) => {
+            !is_of_this_machine(log_tail)
+        }
         RestoreError::Postgres(error) => matches!(
             error,
             PostgresError::Bad(_)
@@ -140,7 +145,7 @@ pub fn is_of_snapshot(error: &RestoreError) -> bool {
     }
 }
 
-/// What to say when a server was not started for a reason of this machine.
+/// The error for a server that could not be started because of a problem of this host.
 pub fn not_tried(error: RestoreError) -> AgentError {
     let RestoreError::Postgres(PostgresError::NotRecovered { .. }) = &error else {
         return error::lift(error);
@@ -153,11 +158,12 @@ pub fn not_tried(error: RestoreError) -> AgentError {
     AgentError::Remote(Fault::new(error.kind(), text))
 }
 
-/// Whether a server that ended did so for want of something here, as the end of its log says.
-fn is_of_this_machine(said: &str) -> bool {
-    said.lines().any(|line| {
-        let ends_it = GRAVE.iter().any(|word| line.contains(word)) || line.contains("was terminated by");
-        ends_it && OF_THIS_MACHINE.iter().any(|why| line.contains(why))
+/// Whether the end of a server's log shows that it exited because of a problem of this host.
+fn is_of_this_machine(log_tail: &str) -> bool {
+    log_tail.lines().any(|line| {
+        let is_fatal =
+            GRAVE.iter().any(|severity| line.contains(severity)) || line.contains("was terminated by");
+        is_fatal && OF_THIS_MACHINE.iter().any(|problem| line.contains(problem))
     })
 }
 
@@ -167,7 +173,7 @@ mod tests {
 
     #[test]
     fn what_could_not_be_read_here_gets_no_verdict() {
-        for (tables, why, found, is_tried) in [
+        for (tables, why, found, is_conclusive) in [
             (0, "cannot query the server", 0, false),
             (
                 3,
@@ -185,7 +191,7 @@ mod tests {
                 tables,
                 ..TestReport::default()
             };
-            assert_eq!(check_tried(&report, &findings).is_ok(), is_tried, "{why}");
+            assert_eq!(check_tried(&report, &findings).is_ok(), is_conclusive, "{why}");
         }
         assert!(is_of_this_machine(
             "FATAL:  resource manager with ID 128 not registered"
@@ -212,15 +218,20 @@ mod tests {
 
     #[test]
     fn a_server_that_lacks_something_here_says_nothing_of_the_snapshot() {
-        let ended = |said: &str| -> RestoreError {
+        let exit_error = |log_text: &str| -> RestoreError {
             let dir = "/scratch/data".into();
-            let said = format!(
-                "2026-12-17 22:00:00.000 UTC {said}\n2026-12-17 22:00:00.100 UTC LOG:  shutting down"
+            let log_text = format!(
+                "2026-12-17 22:00:00.000 UTC {log_text}\n2026-12-17 22:00:00.100 UTC LOG:  shutting down"
             );
             let log = "/scratch/data/log".into();
-            PostgresError::NotRecovered { dir, log, said }.into()
+            PostgresError::NotRecovered {
+                dir,
+                log,
+                said: log_text,
+            }
+            .into()
         };
-        for said in [
+        for log_text in [
             "FATAL:  could not write to file \"pg_wal/xlogtemp.42\": No space left on device",
             "PANIC:  could not write to file \"pg_wal/xlogtemp.42\": No space left on device",
             "FATAL:  could not map anonymous shared memory: Cannot allocate memory",
@@ -228,21 +239,21 @@ mod tests {
             "FATAL:  out of memory\nDETAIL:  Failed on request of size 100.",
             "LOG:  startup process (PID 42) was terminated by signal 9: Killed",
         ] {
-            assert!(!is_of_snapshot(&ended(said)), "{said}");
-            let told = not_tried(ended(said)).to_string();
+            assert!(!is_of_snapshot(&exit_error(log_text)), "{log_text}");
+            let message = not_tried(exit_error(log_text)).to_string();
             assert!(
-                told.contains("does not indicate a problem with the snapshot"),
-                "{told}"
+                message.contains("does not indicate a problem with the snapshot"),
+                "{message}"
             );
-            assert!(!told.contains("xlogtemp"), "{told}");
+            assert!(!message.contains("xlogtemp"), "{message}");
         }
-        for said in [
+        for log_text in [
             "PANIC:  could not locate a valid checkpoint record",
             "LOG:  startup process (PID 42) was terminated by signal 6: Aborted",
-            // The end of all WAL, and no more.
+            // This only marks the end of the WAL.
             "LOG:  out of memory while trying to decode a record of length 1048576000",
         ] {
-            assert!(is_of_snapshot(&ended(said)), "{said}");
+            assert!(is_of_snapshot(&exit_error(log_text)), "{log_text}");
         }
     }
 

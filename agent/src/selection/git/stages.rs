@@ -22,13 +22,13 @@ use std::{
 pub(crate) const ALTERNATES_FILE: &str = "objects/info/alternates";
 /// Lists the current tables of a repository that stores its refs in the reftable format.
 const TABLES_FILE: &str = "reftable/tables.list";
-/// Restarts per repository. The pauses before them add up to about 13 seconds.
+/// Maximum number of restarts per repository. The pauses before them add up to about 13 seconds.
 const RESTARTS_MAX: u32 = 12;
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// Each object file takes up to 24 bytes of memory while its repository is read.
+/// Maximum number of object files. Each takes up to 24 bytes of memory while its repository is read.
 const OBJECT_FILES_MAX: usize = 1_000_000;
-/// The part of a configuration or list file that is examined.
+/// How many bytes of a configuration or list file are examined.
 const SMALL_FILE_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl StagedRead {
         stage == self.stage
     }
 
-    /// Called first, and again after each step.
+    /// Checks the stage that just ended and returns the next step. Called at the start, and again after each step.
     pub fn advance(&mut self, dir: &OwnedFd) -> Step {
         match self.check_stage(dir) {
             Ok(true) => {}
@@ -163,7 +163,7 @@ impl StagedRead {
     }
 }
 
-/// The beginning of a file. A missing file is empty.
+/// Reads the beginning of a file. A missing file counts as empty.
 pub(crate) fn read_small(dir: &OwnedFd, path: &str) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     match open_file(dir, path.as_bytes()) {

@@ -1,56 +1,57 @@
-//! Page checksums, verified as pages are read: what is being written just then is told from what is damaged.
+//! Verifies page checksums during a backup, and distinguishes pages that are being written from damaged ones.
 //!
-//! A reader may meet a page half written. Read again it is another or whole, and recovery writes it anew from the WAL in any
-//! case. A page that stays as it is, was last changed before the backup began and does not match its checksum is damaged.
+//! A read may see a partly written page. When it is read again, it has changed or is valid, and WAL replay rewrites it
+//! in any case. A page is damaged if it fails its checksum, does not change between reads, and was last modified before
+//! the backup began.
 
 use super::RelationPages;
 use holdfast_postgres::{BadPage, Lsn, PAGE_LEN, PageCheck, PageFault, page_lsn};
 use parking_lot::Mutex;
 use std::{os::fd::OwnedFd, thread::park_timeout, time::Duration};
 
-/// Pauses before bad pages are read again, those of one segment together. A page is written in far less than the last of
-/// them, and a file that is damaged from end to end costs under a second for each 10 MiB.
+/// The pauses before bad pages are read again, which is done for all of one segment together. Writing a page takes far
+/// less than the last pause, and a completely damaged file costs under a second per 10 MiB.
 const PAUSES: [Duration; 4] = [
     Duration::from_millis(1),
     Duration::from_millis(4),
     Duration::from_millis(16),
     Duration::from_millis(60),
 ];
-/// Most damaged pages that are listed; the count is exact.
+/// Maximum number of damaged pages that are listed. The count is always exact.
 pub(super) const LISTED_MAX: usize = 100;
-/// Most pages that are held until the end of the backup shows whether their positions are real. More are not looked at:
-/// they need a server that writes thousands of pages in the very moment in which they are read.
+/// Maximum number of suspect pages that are kept until the end of the backup shows whether their LSNs are plausible.
+/// Further ones are ignored: that takes a server that writes thousands of pages just as they are read.
 const DOUBTFUL_MAX: usize = 10_000;
 
 /// A damaged page.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct DamagedPage {
-    /// Its file, below `/postgresql/` in the snapshot.
+    /// The page's file, relative to `/postgresql/` in the snapshot.
     pub file: String,
-    /// Its number within its fork: further files of a fork go on counting.
+    /// The block number within the fork. The numbering continues across the files of a fork.
     pub block: u32,
     #[serde(skip)]
     fault: PageFault,
 }
 
 impl DamagedPage {
-    /// What to say of it beside the name of its file.
+    /// Returns the message to report with the file's name.
     #[must_use]
     pub fn problem(&self) -> String {
         format!("block {} is damaged: {}", self.block, self.fault)
     }
 }
 
-/// What the pages of a file were like.
+/// The result of verifying the page checksums of one file.
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// Of damaged pages.
+    /// One message for each damaged page.
     pub problems: Vec<String>,
-    /// Some page was not whole when it was read first: the file must be read again by the next run.
+    /// Whether any page failed its checksum on the first read. The next run must then read the file again.
     pub is_torn: bool,
 }
 
-/// Watches over the pages that one backup reads.
+/// Collects the damaged pages that one backup finds.
 #[derive(Debug)]
 pub struct PageWatch {
     check: PageCheck,
@@ -62,7 +63,7 @@ pub struct PageWatch {
 struct Found {
     damaged: Vec<DamagedPage>,
     count: u64,
-    /// Bad pages that say that they changed since the backup began.
+    /// Bad pages whose LSN claims that they changed after the backup began.
     doubtful: Vec<(DamagedPage, Lsn)>,
 }
 
@@ -76,7 +77,7 @@ impl Found {
 }
 
 impl PageWatch {
-    /// For a backup that begins there.
+    /// Creates the watch for a backup that starts at `start`.
     #[must_use]
     pub fn new(check: PageCheck, start: Lsn) -> Self {
         Self {
@@ -86,25 +87,25 @@ impl PageWatch {
         }
     }
 
-    /// The backup ended there: pages that claim a later change are damaged, and are given back. Nothing else that is in
-    /// doubt is: recovery writes it anew.
+    /// Resolves the suspect pages once the backup has ended at `stop`. Those that claim a later change are damaged, and
+    /// are returned. The others are not, because WAL replay rewrites them.
     pub fn end(&self, stop: Lsn) -> Vec<DamagedPage> {
-        let mut found = self.found.lock();
-        let doubtful = std::mem::take(&mut found.doubtful);
-        let beyond = doubtful.into_iter().filter(|(_, lsn)| *lsn > stop);
-        let beyond: Vec<_> = beyond.map(|(page, _)| page).collect();
-        beyond.iter().for_each(|page| found.add(page.clone()));
-        beyond
+        let mut pages_found = self.found.lock();
+        let suspect = std::mem::take(&mut pages_found.doubtful);
+        let damaged = suspect.into_iter().filter(|(_, lsn)| *lsn > stop);
+        let damaged: Vec<_> = damaged.map(|(page, _)| page).collect();
+        damaged.iter().for_each(|page| pages_found.add(page.clone()));
+        damaged
     }
 
-    /// Damaged pages, the first of them, and how many there are.
+    /// Returns the first damaged pages and their total number.
     #[must_use]
     pub fn damaged(&self) -> (Vec<DamagedPage>, u64) {
-        let found = self.found.lock();
-        (found.damaged.clone(), found.count)
+        let pages_found = self.found.lock();
+        (pages_found.damaged.clone(), pages_found.count)
     }
 
-    /// Notes a bad page that stays as it is; says whether it is damaged for sure.
+    /// Records a bad page that did not change between reads. Returns it if it is certainly damaged.
     fn note(&self, name: &str, bad: BadPage) -> Option<DamagedPage> {
         let BadPage { block, lsn, fault } = bad;
         let page = DamagedPage {
@@ -112,72 +113,72 @@ impl PageWatch {
             block,
             fault,
         };
-        let mut found = self.found.lock();
+        let mut pages_found = self.found.lock();
         if lsn < self.start {
-            found.add(page.clone());
+            pages_found.add(page.clone());
             return Some(page);
         }
-        if found.doubtful.len() < DOUBTFUL_MAX {
-            found.doubtful.push((page, lsn));
+        if pages_found.doubtful.len() < DOUBTFUL_MAX {
+            pages_found.doubtful.push((page, lsn));
         }
         None
     }
 }
 
 impl RelationPages<'_> {
-    /// Checks what was read from that offset on, and reads bad pages again: `bytes` then holds what was read last. What is
-    /// less than a page at the end of a file is passed over.
+    /// Verifies the pages in `bytes`, which were read at `offset`. Bad pages are read again, and `bytes` then holds
+    /// their latest content. A partial page at the end of the file is skipped.
     ///
     /// # Errors
-    /// What the system says when it cannot be read.
+    /// The operating system's error if a page cannot be read again.
     pub fn check(
         &self,
         fd: &OwnedFd,
         offset: u64,
         bytes: &mut [u8],
-        checked: &mut Checked,
+        result: &mut Checked,
     ) -> rustix::io::Result<()> {
         let (Some(watch), Some(first)) = (self.watch, self.block_at(offset)) else {
             return Ok(());
         };
-        let whole = bytes.len() / PAGE_LEN * PAGE_LEN;
-        let bytes = &mut bytes[..whole];
-        // Beyond the numbers of pages there is nothing to check them against.
+        let full_pages_len = bytes.len() / PAGE_LEN * PAGE_LEN;
+        let bytes = &mut bytes[..full_pages_len];
+        // Pages beyond the largest block number cannot be verified.
         let mut bad: Vec<BadPage> = match watch.check.bad_pages(bytes, first) {
             Ok(bad) => bad.collect(),
             Err(_) => return Ok(()),
         };
-        checked.is_torn |= !bad.is_empty();
+        result.is_torn |= !bad.is_empty();
         for (round, pause) in PAUSES.into_iter().enumerate() {
             if bad.is_empty() {
                 return Ok(());
             }
-            // A worker is a thread of its own, which nobody unparks.
+            // Workers are dedicated threads that are never unparked, so this acts as a sleep.
             park_timeout(pause);
-            let mut stay = Vec::with_capacity(bad.len());
+            let mut still_bad = Vec::with_capacity(bad.len());
             let is_last = round + 1 == PAUSES.len();
             for page in bad {
-                let at = (page.block - first) as usize * PAGE_LEN;
-                let Some(page_bytes) = bytes[at..].first_chunk_mut::<PAGE_LEN>() else {
+                let start = (page.block - first) as usize * PAGE_LEN;
+                let Some(page_bytes) = bytes[start..].first_chunk_mut::<PAGE_LEN>() else {
                     continue;
                 };
-                match again(fd, offset + at as u64, page_bytes)? {
+                match again(fd, offset + start as u64, page_bytes)? {
                     Again::Gone => {}
-                    Again::Same => stay.push(page),
-                    // Still bad after the last look: it is being written all the time.
+                    Again::Same => still_bad.push(page),
+                    // The page changed again before the last read, so it is being written continuously.
                     Again::Other if is_last => {}
                     Again::Other => {
                         let fault = watch.check.fault(page_bytes, page.block);
                         let lsn = page_lsn(page_bytes);
-                        stay.extend(fault.map(|fault| BadPage { lsn, fault, ..page }));
+                        still_bad.extend(fault.map(|fault| BadPage { lsn, fault, ..page }));
                     }
                 }
             }
-            bad = stay;
+            bad = still_bad;
         }
         for page in bad {
             let damaged = watch.note(&self.name, page);
-            checked.problems.extend(damaged.map(|page| page.problem()));
+            result.problems.extend(damaged.map(|page| page.problem()));
         }
         Ok(())
     }
@@ -188,24 +189,24 @@ impl RelationPages<'_> {
     }
 }
 
-/// What a second look at a page brings.
+/// The result of reading a page again.
 enum Again {
-    /// The file is shorter now: what cut it off is in the WAL.
+    /// The file has been truncated. The truncation is in the WAL.
     Gone,
     Same,
     Other,
 }
 
 fn again(fd: &OwnedFd, offset: u64, page: &mut [u8; PAGE_LEN]) -> rustix::io::Result<Again> {
-    let mut now = [0; PAGE_LEN];
-    let read = rustix::io::pread(fd, &mut now, offset)?;
+    let mut current = [0; PAGE_LEN];
+    let read = rustix::io::pread(fd, &mut current, offset)?;
     if read < PAGE_LEN {
         return Ok(Again::Gone);
     }
-    if now == *page {
+    if current == *page {
         return Ok(Again::Same);
     }
-    *page = now;
+    *page = current;
     Ok(Again::Other)
 }
 
@@ -217,7 +218,7 @@ mod tests {
 
     const START: Lsn = Lsn(0x0100_0000);
 
-    /// The golden file of the crate that knows the format; its cluster has checksums.
+    /// Creates a watch from the golden control file of `holdfast_postgres`, whose cluster has checksums.
     fn watch() -> PageWatch {
         let mut bytes =
             include_bytes!("../../../../common/sources/postgres/tests/golden/pg_control-15.bin").to_vec();
@@ -260,11 +261,11 @@ mod tests {
         let (before, after) = (page(131_073, 100, 1), page(131_073, 200, 2));
         let (_file, fd) = file(&[page(131_072, 1, 9), after]);
         let mut bytes = [page(131_072, 1, 9), before].as_flattened().to_vec();
-        // Half of it was new when it was read.
+        // Half of the page was already overwritten when it was read.
         bytes[PAGE_LEN..PAGE_LEN + 4096].copy_from_slice(&after[..4096]);
-        let mut checked = Checked::default();
-        pages(&watch).check(&fd, 0, &mut bytes, &mut checked).unwrap();
-        assert!(checked.is_torn && checked.problems.is_empty());
+        let mut result = Checked::default();
+        pages(&watch).check(&fd, 0, &mut bytes, &mut result).unwrap();
+        assert!(result.is_torn && result.problems.is_empty());
         assert_eq!(bytes[PAGE_LEN..], after);
         assert_eq!(watch.damaged().1, 0);
     }
@@ -279,14 +280,14 @@ mod tests {
         ];
         bad.iter_mut().for_each(|page| page[5000] ^= 1);
         let (_file, fd) = file(&bad);
-        let mut checked = Checked::default();
+        let mut result = Checked::default();
         let mut bytes = bad.as_flattened().to_vec();
-        pages(&watch).check(&fd, 0, &mut bytes, &mut checked).unwrap();
-        assert_eq!(checked.problems.len(), 1);
+        pages(&watch).check(&fd, 0, &mut bytes, &mut result).unwrap();
+        assert_eq!(result.problems.len(), 1);
         assert!(
-            checked.problems[0].starts_with("block 131072 is damaged: "),
+            result.problems[0].starts_with("block 131072 is damaged: "),
             "{:?}",
-            checked.problems
+            result.problems
         );
         let late = watch.end(Lsn(0x0200_0000));
         assert_eq!(late.iter().map(|page| page.block).collect::<Vec<_>>(), [131_074]);
@@ -304,33 +305,31 @@ mod tests {
         let mut bytes = bad.to_vec();
         bytes.extend([7; 100]);
         file.set_len(0).unwrap();
-        let mut checked = Checked::default();
+        let mut result = Checked::default();
         pages(&watch)
-            .check(&fd, 1 << 20, &mut bytes, &mut checked)
+            .check(&fd, 1 << 20, &mut bytes, &mut result)
             .unwrap();
-        assert_eq!((checked.problems.len(), watch.damaged().1), (0, 0));
-        // The number of a page comes from where it is.
+        assert_eq!((result.problems.len(), watch.damaged().1), (0, 0));
+        // A page's block number is derived from its offset.
         file.write_all_at(&page(131_072 + 128, 100, 1), 1 << 20).unwrap();
-        let (mut good, mut checked) = (page(131_072 + 128, 100, 1), Checked::default());
-        pages(&watch)
-            .check(&fd, 1 << 20, &mut good, &mut checked)
-            .unwrap();
-        assert!(!checked.is_torn);
+        let (mut good, mut result) = (page(131_072 + 128, 100, 1), Checked::default());
+        pages(&watch).check(&fd, 1 << 20, &mut good, &mut result).unwrap();
+        assert!(!result.is_torn);
     }
 
     #[test]
     fn more_damage_than_is_listed_is_counted() {
         let watch = watch();
         let mut bad: Vec<_> = (0..120).map(|n| page(131_072 + n, 100, 1)).collect();
-        // The checksum itself, which no other change can make right again.
+        // Corrupt the checksum itself, so that it cannot match by chance.
         bad.iter_mut().for_each(|page| page[8] ^= 1);
         let (_file, fd) = file(&bad);
-        let mut checked = Checked::default();
+        let mut result = Checked::default();
         let mut bytes = bad.as_flattened().to_vec();
-        pages(&watch).check(&fd, 0, &mut bytes, &mut checked).unwrap();
+        pages(&watch).check(&fd, 0, &mut bytes, &mut result).unwrap();
         let (listed, count) = watch.damaged();
         assert_eq!(
-            (checked.problems.len(), listed.len(), count),
+            (result.problems.len(), listed.len(), count),
             (120, LISTED_MAX, 120)
         );
     }

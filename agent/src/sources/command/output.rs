@@ -42,6 +42,7 @@ impl<'c> Output<'c> {
         }
     }
 
+    /// Once the output has ended, describes why it is incomplete, if it is.
     fn defect(&self, is_finished: bool) -> Option<String> {
         if !is_finished {
             return None;

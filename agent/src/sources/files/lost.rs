@@ -1,4 +1,4 @@
-//! Roots that lost most of their files since the last backup: a disk that is not mounted looks like that.
+//! Detects roots that have lost most of their files since the last backup, which is the symptom of an unmounted disk.
 
 use crate::engine::{self, Outcome, Stats};
 use holdfast_core::{
@@ -9,10 +9,11 @@ use holdfast_proto::v1::{FileCount, Problem};
 use holdfast_repo::{EntryKind, RootTree};
 use holdfast_restore::latest::lost_most;
 
-/// Fewer files than this go from a directory in the ordinary course of things.
+/// A directory with fewer files than this may be emptied in normal operation.
 const FEW: u64 = 10;
 
-/// Reports them, which makes the run partial. Not where the exclude rules changed: then it is meant.
+/// Reports each root that has lost most of its files, which makes the snapshot partial. The loss is taken as intended
+/// if the exclude rules have changed.
 pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) {
     let count = |tree: &RootTree, is_lost| FileCount {
         path: tree.path.clone().into(),
@@ -39,7 +40,7 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
             continue;
         };
         let (had, has) = (files(before), files(tree));
-        // A mount point without its disk is another directory than the disk's own.
+        // A mount point without its disk has a different inode than the disk's root directory.
         let was_emptied = had < FEW && before.entry.inode == tree.entry.inode;
         if lost_most(had, has) && !was_emptied && !is_other_choice(before, tree) {
             let now = if has == 0 {
@@ -69,13 +70,13 @@ fn files(tree: &RootTree) -> u64 {
     }
 }
 
-/// Whether other rules choose what is backed up, as far as both runs said by which they went.
+/// Whether both backups recorded their exclude rules, and the rules differ.
 fn is_other_choice(before: &RootTree, now: &RootTree) -> bool {
     let rules = |tree: &RootTree| {
         tree.entry
             .attributes
             .as_ref()
-            .and_then(|more| more.excludes.clone())
+            .and_then(|attributes| attributes.excludes.clone())
     };
     matches!((rules(before), rules(now)), (Some(before), Some(now)) if before != now)
 }
@@ -141,8 +142,8 @@ mod tests {
         outcome.trees.last_mut().unwrap().entry.inode += 1;
         let stats = Stats::default();
         report(&parent, &mut outcome, &stats);
-        let told: Vec<&[u8]> = outcome.problems.iter().map(|problem| &problem.path[..]).collect();
-        assert_eq!(told, [&b"/music"[..], b"/some", b"/images"]);
+        let reported: Vec<&[u8]> = outcome.problems.iter().map(|problem| &problem.path[..]).collect();
+        assert_eq!(reported, [&b"/music"[..], b"/some", b"/images"]);
         assert_eq!(stats.unreadable.load(Ordering::Relaxed), 3);
         assert!(outcome.problems[0].reason.contains("has none now"));
         let lost = outcome.file_counts.iter().filter(|count| count.is_lost);

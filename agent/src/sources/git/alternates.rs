@@ -7,18 +7,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The most object directories of one repository, including those that its alternates borrow from.
+/// Maximum number of alternates of one repository, including nested ones.
 const ALTERNATES_MAX: usize = 16;
 
-/// The snapshot paths of the alternates of the repository `dir` at `place`. `listed` is its alternates file.
+/// Returns the snapshot paths of the alternates of the repository `dir`, whose real path is `real_path`. `listed` is
+/// the content of its alternates file.
 pub(super) fn resolve(
     dir: &OwnedFd,
-    place: &Path,
+    real_path: &Path,
     listed: &[u8],
     allow: &[PathBuf],
 ) -> Result<Vec<String>, String> {
-    let (mut trees, own) = (Vec::new(), place.join("objects"));
-    let mut pending = vec![(own.clone(), listed.to_vec())];
+    let (mut trees, own_objects) = (Vec::new(), real_path.join("objects"));
+    let mut pending = vec![(own_objects.clone(), listed.to_vec())];
     while let Some((objects, listed)) = pending.pop() {
         let listed = String::from_utf8(listed).map_err(|_| "the path of an alternate is not valid UTF-8")?;
         for line in listed
@@ -29,7 +30,7 @@ pub(super) fn resolve(
             let (opened, real) =
                 open_allowed(&objects.join(line), allow).map_err(|error| unusable(error.to_string()))?;
             let tree = format!("{ALTERNATES_DIR}{}", real.display());
-            if real == own || trees.contains(&tree) {
+            if real == own_objects || trees.contains(&tree) {
                 continue;
             }
             if trees.len() == ALTERNATES_MAX {
@@ -54,13 +55,15 @@ pub(super) fn place_of_tree(tree: &str) -> &Path {
     Path::new(tree.strip_prefix(ALTERNATES_DIR).unwrap_or(tree))
 }
 
-/// A restore copies borrowed objects into the repository. Without this check, its owner could obtain
-/// another user's private objects by listing their directory as an alternate.
+/// Whether the repository's owner may read the object directory.
+///
+/// A restore copies borrowed objects into the repository. Without this check, its owner could obtain another user's
+/// private objects by listing their directory as an alternate.
 fn is_shared_with(repository: &OwnedFd, objects: &Path) -> bool {
-    let (Ok(repository), Ok(found)) = (rustix::fs::fstat(repository), objects.metadata()) else {
+    let (Ok(repository), Ok(metadata)) = (rustix::fs::fstat(repository), objects.metadata()) else {
         return false;
     };
-    let is_passable = |dir: &Path| dir.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
-    [0, found.uid()].contains(&repository.st_uid)
-        || found.mode() & 0o004 != 0 && objects.ancestors().all(is_passable)
+    let is_traversable = |dir: &Path| dir.metadata().is_ok_and(|metadata| metadata.mode() & 0o001 != 0);
+    [0, metadata.uid()].contains(&repository.st_uid)
+        || metadata.mode() & 0o004 != 0 && objects.ancestors().all(is_traversable)
 }

@@ -76,7 +76,8 @@ pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory)
     Ok(outcome)
 }
 
-/// Alternates are read after all refs, so they contain every object that those refs need.
+/// Stores the alternates and the manifest. Alternates are read after all refs, so they contain every object that those
+/// refs need.
 async fn store_alternates_and_manifest(
     writer: &SnapshotWriter<'_>,
     manifest: &mut Manifest,
@@ -138,13 +139,14 @@ async fn store_alternates_and_manifest(
     Ok(())
 }
 
-/// Skips those that cannot be opened. They have no result, which fails the repositories that need them.
+/// Opens up to `count` alternates. One that cannot be opened is skipped and has no result, which fails the repositories
+/// that need it.
 fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> (Vec<Root>, Trees) {
     let open = |name: String| {
         let expected = place_of_tree(&name);
         let (dir, _) = open_allowed(expected, allow)
             .ok()
-            .filter(|(_, place)| place == expected)?;
+            .filter(|(_, real_path)| real_path == expected)?;
         let rules = Arc::new(GitRules {
             is_alternate: true,
             ..GitRules::default()

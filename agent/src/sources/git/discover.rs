@@ -26,13 +26,13 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-/// The most repositories, problems or stored outside paths of one source. All are held in memory.
+/// Maximum number of repositories, problems or stored non-repository paths of one source. All are held in memory.
 const PATHS_MAX: usize = 100_000;
-/// The most subdirectories and links that are examined in one directory.
+/// Maximum number of subdirectories and links that are examined in one directory.
 const ENTRIES_MAX: usize = 500_000;
-/// The search keeps one directory open per level.
+/// Maximum search depth. The search keeps one directory open per level.
 const DEPTH_MAX: usize = 100;
-/// The number of warnings that a backup reports.
+/// Maximum number of warnings that a backup reports.
 const NOTES_MAX: usize = 10;
 /// The entries that make a directory a repository.
 const REQUIRED: [&str; 3] = ["HEAD", "objects", "refs"];
@@ -64,7 +64,7 @@ pub(super) struct Inventory {
     pub manifest: Manifest,
     /// Paths and reasons that make the snapshot partial, besides those in the manifest.
     pub problems: Vec<(String, String)>,
-    /// Paths and reasons that do not.
+    /// Paths and reasons that are reported but do not make the snapshot partial.
     pub warnings: Vec<(String, String)>,
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Scope<'s> {
 }
 
 impl Inventory {
-    /// Fails if a root is not allowed, or if no root contains a repository.
+    /// Searches the configured roots. Fails if a root is not allowed, or if no root contains a repository.
     pub fn of_roots(
         settings: &Settings,
         allow: &[PathBuf],
@@ -95,7 +95,7 @@ impl Inventory {
                 .display()
                 .to_string();
             match open_allowed(root.as_ref(), allow) {
-                Ok((dir, place)) => opened.push((name, dir, place)),
+                Ok((dir, real_path)) => opened.push((name, dir, real_path)),
                 Err(AgentError::Io { source, .. }) => inventory
                     .problems
                     .push((name, format!("cannot open it: {source}"))),
@@ -105,18 +105,18 @@ impl Inventory {
         let scope = Scope {
             allow,
             exclude: &settings.exclude,
-            places: opened.iter().map(|(_, _, place)| place.clone()).collect(),
+            places: opened.iter().map(|(_, _, real_path)| real_path.clone()).collect(),
             state_dir: state_dir.canonicalize().ok(),
             cancel,
         };
-        for (name, dir, place) in opened {
-            inventory.search(&scope, name, dir, &place)?;
+        for (name, dir, real_path) in opened {
+            inventory.search(&scope, name, dir, &real_path)?;
         }
         for repository in &mut inventory.manifest.repositories {
             if repository.is_partial_clone && !settings.allow_partial_clones {
-                let why = "it is a partial clone, so some content exists only in its origin; replace it with a full \
+                let reason = "it is a partial clone, so some content exists only in its origin; replace it with a full \
                            clone, or set `allow_partial_clones: true` if the origin is backed up";
-                repository.problem.get_or_insert_with(|| why.into());
+                repository.problem.get_or_insert_with(|| reason.into());
             }
         }
         match inventory
@@ -124,28 +124,28 @@ impl Inventory {
             .first()
             .filter(|_| inventory.manifest.repositories.is_empty())
         {
-            Some((path, why)) => Err(AgentError::Invalid(format!(
-                "no repository was found; {}: {why}",
+            Some((path, reason)) => Err(AgentError::Invalid(format!(
+                "no repository was found; {}: {reason}",
                 escape(path)
             ))),
             None => Ok(inventory),
         }
     }
 
-    /// Adds the repositories below an open root, whose real path is `place`.
-    pub fn search(&mut self, scope: &Scope<'_>, name: String, dir: OwnedFd, place: &Path) -> Result<()> {
+    /// Adds the repositories below an open root, which is located at `real_path`.
+    pub fn search(&mut self, scope: &Scope<'_>, name: String, dir: OwnedFd, real_path: &Path) -> Result<()> {
         let mut search = Search {
             scope,
             name: name.as_ref(),
-            place,
+            place: real_path,
             rules: GitRules::default(),
             inventory: self,
         };
         search.visit(&dir, Path::new(""), false)?;
         let rules = search.rules;
         if rules.repositories.is_empty() {
-            let why = "it contains no Git repository; check that its file system is mounted";
-            self.problems.push((name, why.into()));
+            let reason = "it contains no Git repository; check that its file system is mounted";
+            self.problems.push((name, reason.into()));
         } else {
             self.manifest.roots.push(name.clone());
             self.roots.push(SearchedRoot { name, dir, rules });
@@ -164,7 +164,7 @@ impl Inventory {
     pub fn notes(&self) -> Vec<String> {
         let warnings = self.warnings.iter().take(NOTES_MAX);
         warnings
-            .map(|(path, why)| format!("{}: {why}", escape(path)))
+            .map(|(path, reason)| format!("{}: {reason}", escape(path)))
             .chain(partial_clones_note(&self.manifest.repositories))
             .collect()
     }
@@ -181,7 +181,8 @@ struct Search<'s> {
 }
 
 impl Search<'_> {
-    /// `path` is relative to the root. `is_inside` is set within a working tree or a repository.
+    /// Searches the directory at `path`, which is relative to the root. `is_inside` is set within a working tree or a
+    /// repository.
     fn visit(&mut self, dir: &OwnedFd, path: &Path, is_inside: bool) -> Result<()> {
         self.check_limits()?;
         let entries = match list(dir) {
@@ -263,10 +264,10 @@ impl Search<'_> {
             Err(problem) => repository.problem = repository.problem.or(Some(problem)),
         }
         if repository.omits_lfs {
-            let why = "lfs.storage is outside the repository; back up that directory with a files source";
+            let reason = "lfs.storage is outside the repository; back up that directory with a files source";
             self.inventory
                 .warnings
-                .push((repository.path.clone(), why.into()));
+                .push((repository.path.clone(), reason.into()));
         }
         self.inventory.manifest.repositories.push(repository);
         self.rules
@@ -298,8 +299,8 @@ impl Search<'_> {
     fn check_destination(&mut self, path: &Path, destination: &Path) {
         let is_covered = |real: PathBuf| self.scope.places.iter().any(|root| real.starts_with(root));
         if !destination.canonicalize().is_ok_and(is_covered) {
-            let why = "it links to a directory that is missing or outside the roots; add that to `roots`, or this path to `exclude`";
-            self.report(path, why.into());
+            let reason = "it links to a directory that is missing or outside the roots; add that to `roots`, or this path to `exclude`";
+            self.report(path, reason.into());
         }
     }
 
@@ -312,15 +313,16 @@ impl Search<'_> {
             || self.scope.state_dir.as_ref() == Some(&self.place.join(path))
     }
 
+    /// Includes `path` and its ancestors in the backup.
     fn keep(&mut self, path: &Path) {
         for path in path.ancestors() {
             self.rules.outside.insert(path.as_os_str().as_bytes().into());
         }
     }
 
-    fn report(&mut self, path: &Path, why: String) {
+    fn report(&mut self, path: &Path, reason: String) {
         let path = snapshot_path(self.name, path).display().to_string();
-        self.inventory.problems.push((path, why));
+        self.inventory.problems.push((path, reason));
     }
 
     fn check_limits(&self) -> Result<()> {
@@ -350,7 +352,7 @@ pub(super) fn snapshot_path(name: &Path, path: &Path) -> PathBuf {
     name.join(path).components().collect()
 }
 
-/// Subdirectories, links, and the files that identify a repository.
+/// Lists the subdirectories, the links, and the files that identify a repository.
 fn list(dir: &OwnedFd) -> std::io::Result<Entries> {
     let mut entries = Entries::new();
     for entry in Dir::read_from(dir)? {

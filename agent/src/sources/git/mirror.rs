@@ -69,7 +69,7 @@ impl Mirrors {
         })
     }
 
-    /// Fetches every remote. One that fails keeps its previous mirror, and is reported as a problem.
+    /// Fetches every remote. A remote that fails keeps its previous mirror, and is reported as a problem.
     pub fn update(&self, remotes: &[(Name, RemoteConfig)]) -> Result<Inventory> {
         durable::create_private_dir(&self.dir)?;
         self.remove_others(remotes)
@@ -280,7 +280,7 @@ impl Mirrors {
     }
 }
 
-/// Only cancellation stops the remaining remotes.
+/// Runs `work` for each remote and collects the failures. Only cancellation stops the loop early.
 fn for_each(
     remotes: &[(Name, RemoteConfig)],
     work: impl Fn(&Name, &RemoteConfig) -> Result<(), RestoreError>,

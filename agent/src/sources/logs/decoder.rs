@@ -53,13 +53,13 @@ impl Decoder {
         Ok(self.buffer[..len.min(self.buffer.len())].to_vec())
     }
 
-    /// The length of the content of a new decoder.
+    /// Returns the decompressed length of the file. The decoder must not have been read from.
     pub fn content_len(mut self) -> io::Result<u64> {
         io::copy(&mut self.reader, &mut io::sink())
     }
 }
 
-/// Ends the decoding of a large file when the follower stops.
+/// A file reader that fails once the follower stops, which aborts the decoding of a large file.
 struct Input {
     file: File,
     stop: CancellationToken,

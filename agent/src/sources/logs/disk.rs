@@ -1,4 +1,5 @@
-//! The tracker's access to real files. Recent files stay open, so that they can be finished after their deletion.
+//! The log tracker's access to the file system. Recent files stay open, so that they can be read to the end after their
+//! deletion.
 
 use super::{
     decoder::Decoder,
@@ -15,9 +16,9 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The longest time for which a deleted file stays open and occupies its space.
+/// Maximum time for which a deleted file stays open and occupies disk space.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(300);
-/// Most files that stay open. Others are opened for each read.
+/// Maximum number of files that stay open. Others are opened for each read.
 const OPEN_MAX: usize = 256;
 /// A read of at most this length only identifies a file, and does not replace the current decoder.
 const PROBE_MAX: usize = 4096;
@@ -48,7 +49,8 @@ impl Disk {
         }
     }
 
-    /// Lists the files, including open ones without a name. Also returns the logs of which a file was closed while in use.
+    /// Lists the files, including those that are deleted but still open. Also returns the logs whose deleted file had
+    /// to be closed while it was still being written.
     pub fn scan(&mut self, is_followed: &dyn Fn(&[u8]) -> bool) -> (Scan, Vec<Vec<u8>>) {
         let mut scan = self.scanner.scan(is_followed);
         self.paths = std::mem::take(&mut scan.paths);
@@ -61,20 +63,24 @@ impl Disk {
         };
         self.decoder = self.decoder.take().filter(|decoder| is_listed(decoder.stamp));
         let mut abandoned = Vec::new();
-        self.held.retain(|key, held| {
+        self.held.retain(|key, open_file| {
             if self.paths.contains_key(key) {
-                held.detached_at = None;
+                open_file.detached_at = None;
                 return true;
             }
-            let Ok(metadata) = held.file.metadata() else {
+            let Ok(metadata) = open_file.file.metadata() else {
                 return false;
             };
-            let file = describe(held.name.clone(), Role::Detached, &metadata);
-            if held.detached_at.get_or_insert_with(Instant::now).elapsed() >= HOLD_MAX {
-                abandoned.extend((file.idle < SETTLE_TIME).then(|| held.log.clone()));
+            let file = describe(open_file.name.clone(), Role::Detached, &metadata);
+            if open_file.detached_at.get_or_insert_with(Instant::now).elapsed() >= HOLD_MAX {
+                abandoned.extend((file.idle < SETTLE_TIME).then(|| open_file.log.clone()));
                 return false;
             }
-            scan.listing.logs.entry(held.log.clone()).or_default().push(file);
+            scan.listing
+                .logs
+                .entry(open_file.log.clone())
+                .or_default()
+                .push(file);
             true
         });
         (scan, abandoned)
@@ -109,7 +115,7 @@ impl Disk {
         work: impl FnOnce(&fs::File) -> io::Result<T>,
     ) -> Result<T, ReadError> {
         match self.held.get(&file.key) {
-            Some(held) => work(&held.file).map_err(failed(file)),
+            Some(open_file) => work(&open_file.file).map_err(failed(file)),
             None => work(&self.open(file)?).map_err(failed(file)),
         }
     }
@@ -147,18 +153,18 @@ impl Files for Disk {
     }
 
     fn hold(&mut self, log: &[u8], file: &File) {
-        if let Some(held) = self.held.get_mut(&file.key) {
-            log.clone_into(&mut held.log);
+        if let Some(open_file) = self.held.get_mut(&file.key) {
+            log.clone_into(&mut open_file.log);
         } else if self.held.len() < OPEN_MAX
             && let Ok(opened) = self.open(file)
         {
-            let held = Held {
+            let open_file = Held {
                 file: opened,
                 log: log.to_vec(),
                 name: file.name.clone(),
                 detached_at: None,
             };
-            self.held.insert(file.key, held);
+            self.held.insert(file.key, open_file);
         }
     }
 
@@ -181,7 +187,7 @@ fn read_at(file: &fs::File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     Ok(buffer)
 }
 
-/// Errors that do not come from the operating system come from a decoder.
+/// Converts a read error. An error without an OS error code comes from a decoder, and means that the file is damaged.
 fn failed(file: &File) -> impl FnOnce(io::Error) -> ReadError {
     move |error| match error.raw_os_error() {
         Some(_) => ReadError::Failed(format!("read {}: {error}", shown(&file.name))),

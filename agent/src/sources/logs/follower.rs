@@ -1,4 +1,4 @@
-//! Appends new log data to the source's stream, each record together with the positions after it.
+//! Appends new log data to the source's stream. Each record carries the read positions that follow it.
 
 use super::{
     super::{Follower, writer::blocking},
@@ -20,11 +20,11 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// How often the files are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The time that the journal gets between two rounds while files have a backlog.
+/// The time spent reading the systemd journal between two rounds while files have a backlog.
 const BUSY_INTERVAL: Duration = Duration::from_millis(2);
-/// How often positions are stored that changed without new data.
+/// How often read positions are stored if they changed without new data.
 const CURSOR_INTERVAL: Duration = Duration::from_secs(5);
-/// Most gaps of one round that are reported to the controllers. The stream records all of them.
+/// Maximum number of gaps per round that are reported to the controllers. The stream records all of them.
 const REPORTED_GAPS_MAX: usize = 8;
 
 pub(super) struct LogFollower(pub Settings);
@@ -83,7 +83,7 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// `stopped_at` is the time of the stream's last record, or 0.
+    /// Runs the polling loop. `stopped_at` is the time of the stream's last record, or 0.
     async fn follow(&mut self, mut tracker: Tracker, mut disk: Disk, stopped_at: UnixMillis) -> Result<()> {
         let (mut previous, mut journal_read_at) = (None, stopped_at);
         loop {

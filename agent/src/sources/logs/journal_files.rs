@@ -13,23 +13,23 @@ use std::{
 
 const SYSTEM_DIRS: [&str; 2] = ["/run/log/journal", "/var/log/journal"];
 const REMOTE_DIR: &str = "/var/log/journal/remote";
-/// Most names that are read of one directory. `journalctl` opens at most 7,168 files.
+/// Maximum number of entries read from one directory. `journalctl` opens at most 7,168 files.
 const ENTRIES_MAX: usize = 8192;
 /// The number of recently modified files whose headers are read.
 const HEADERS_MAX: usize = 256;
-/// Most namespaces that a warning names.
+/// Maximum number of namespaces listed in a warning.
 const NAMES_MAX: usize = 8;
 
 #[derive(Default)]
 pub(super) struct JournalFiles {
-    /// Of files whose entries may arrive late.
+    /// The headers of the files whose entries may arrive late.
     pub headers: Vec<JournalHeader>,
-    /// Namespaces that exist although the source does not say which one it wants.
+    /// The namespaces that exist on the host, if the source does not specify one.
     namespaces: BTreeSet<String>,
 }
 
 impl JournalFiles {
-    /// Blocks. Unreadable files are skipped, since `journalctl` reports them.
+    /// Scans the journal directories. Blocks. Unreadable files are skipped, since `journalctl` reports them.
     pub fn find(settings: &JournaldSettings, config: &JournaldConfig) -> Self {
         let mut found = Self::default();
         if !config.allow || settings.other_namespace().is_some() {

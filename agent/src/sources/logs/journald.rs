@@ -21,11 +21,11 @@ use tokio::{
 
 /// A record is finished at this length. One more entry still fits into 1 MiB.
 const RECORD_LEN: usize = 512 << 10;
-/// Entries between the reading thread and the follower, each of up to 256 KiB.
+/// Maximum number of entries queued between the reading thread and the follower. Each has up to 256 KiB.
 const QUEUE_LEN: usize = 16;
-/// The longest cursor that is accepted. journald's have about 130 bytes.
+/// Maximum length of a cursor. journald's cursors have about 130 bytes.
 const CURSOR_MAX: usize = 1024;
-/// Most bytes that are kept of the messages of `journalctl`.
+/// Maximum number of bytes kept from the standard error of `journalctl`.
 pub(super) const STDERR_MAX: usize = 500;
 /// The pause before `journalctl` is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
@@ -89,7 +89,7 @@ impl Journal {
         }
     }
 
-    /// Omitted namespaces, and what `journalctl` has printed on standard error, such as a lack of permissions.
+    /// Returns warnings about omitted namespaces, and any messages of `journalctl`, such as missing permissions.
     pub fn warnings(&self) -> impl Iterator<Item = String> + use<> {
         let text = self.process.as_ref().map(|process| process.stderr.lock().clone());
         let printed = text

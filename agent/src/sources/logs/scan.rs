@@ -30,18 +30,18 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-/// Most directory entries that one scan reads.
+/// Maximum number of directory entries that one scan reads.
 const ENTRIES_MAX: usize = 50_000;
-/// Most problems and most warnings of one scan.
+/// Maximum number of problems, and of warnings, that one scan reports.
 const MESSAGES_MAX: usize = 8;
-/// How often a directory that is changing is listed in one scan.
+/// Maximum number of attempts in one scan to list a directory that keeps changing.
 const ATTEMPTS_MAX: usize = 3;
 
 /// The result of one scan.
 #[derive(Default)]
 pub(super) struct Scan {
     pub listing: Listing,
-    /// Where the listed files are.
+    /// The real path of each listed file.
     pub paths: HashMap<FileKey, PathBuf>,
     /// Reasons why logs are not being stored.
     pub problems: Vec<String>,
@@ -81,7 +81,7 @@ pub(super) struct Scanner {
     /// The directories in which the patterns begin.
     roots: BTreeSet<Vec<u8>>,
     patterns: Vec<Pattern>,
-    /// Each pattern as it was written, with its directory and a filter for it alone.
+    /// Each pattern's original text, its root directory, and a filter for that pattern alone.
     written: Vec<(String, Vec<u8>, PathFilter)>,
     has_journal: bool,
     files: PathFilter,
@@ -101,7 +101,7 @@ impl Scanner {
             let fixed = parts.iter().take_while(|part| !is_pattern(part));
             fixed.fold(b"/".to_vec(), |path, part| join_path(&path, part))
         };
-        let written = settings.files.iter().map(|text| {
+        let pattern_filters = settings.files.iter().map(|text| {
             (
                 text.clone(),
                 root_of(text.as_bytes()),
@@ -110,7 +110,7 @@ impl Scanner {
         });
         Self {
             roots: files().map(root_of).collect(),
-            written: written.collect(),
+            written: pattern_filters.collect(),
             has_journal: settings.journald.is_some(),
             patterns: files().map(Pattern::new).collect(),
             files: PathFilter::new(files()),
@@ -126,7 +126,7 @@ impl Scanner {
         self.files.matches(log) && !self.exclude.matches(log)
     }
 
-    /// Lists the files. `is_followed` tells whether a log's path is already known.
+    /// Lists the files. `is_followed` returns whether a log's path is already known.
     pub fn scan(&self, is_followed: &dyn Fn(&[u8]) -> bool) -> Scan {
         let (mut scan, mut visited) = (Scan::default(), BTreeSet::new());
         for root in &self.roots {
@@ -148,7 +148,7 @@ impl Scanner {
                     continue;
                 }
                 match self.visit(&mut scan, &dir, &real, is_followed) {
-                    Ok(Some(below)) => pending.extend(below),
+                    Ok(Some(subdirs)) => pending.extend(subdirs),
                     Ok(None) => scan.skip(&dir, None),
                     Err(error) if is_missing(&error) => {}
                     Err(error) => scan.skip(&dir, Some(error.to_string())),
@@ -209,15 +209,15 @@ impl Scanner {
                     pattern,
                     parts
                         .iter()
-                        .fold(pattern.start(), |at, part| pattern.next(&at, part)),
+                        .fold(pattern.start(), |state, part| pattern.next(&state, part)),
                 )
             })
-            .filter(|(_, at)| at.is_alive())
+            .filter(|(_, state)| state.is_alive())
             .collect();
         let is_wanted = |name: &[u8]| {
             reached
                 .iter()
-                .any(|(pattern, at)| pattern.next(at, name).is_match())
+                .any(|(pattern, state)| pattern.next(state, name).is_match())
         };
         let exists =
             |entries: &Entries, log: &[u8]| entries.contains_key(log) || is_followed(&join_path(dir, log));
@@ -232,7 +232,7 @@ impl Scanner {
             return Ok(None);
         };
         add(scan, dir, real, members, true);
-        // Files move into this directory, so listing it last cannot miss one.
+        // Rotation moves files into this directory, so listing it last cannot miss one.
         let olddir = self
             .olddir
             .as_ref()
@@ -249,23 +249,23 @@ impl Scanner {
             Some(Err(error)) if !is_missing(&error) => return Err(error),
             _ => {}
         }
-        let mut below = Vec::new();
+        let mut subdirs = Vec::new();
         for (name, (_, kind)) in entries.iter().filter(|(_, (_, kind))| !kind.is_file()) {
             let (path, real) = (join_path(dir, name), real.join(OsStr::from_bytes(name)));
             if !reached
                 .iter()
-                .any(|(pattern, at)| pattern.next(at, name).is_alive())
+                .any(|(pattern, state)| pattern.next(state, name).is_alive())
                 || self.exclude.matches(&path)
             {
                 continue;
             }
             if kind.is_dir() {
-                below.push((path, real));
+                subdirs.push((path, real));
             } else if kind.is_symlink() && real.is_dir() {
                 scan.warn(format!("the symbolic link {} is not followed", shown(&path)));
             }
         }
-        Ok(Some(below))
+        Ok(Some(subdirs))
     }
 }
 
@@ -275,8 +275,8 @@ fn list(
     dir: &Path,
     log_of: impl Fn(&Entries, &[u8]) -> Option<Vec<u8>>,
 ) -> Result<Option<(Entries, Vec<Member>)>> {
-    let room = ENTRIES_MAX.saturating_sub(scan.entries_read);
-    let read = || read_entries(dir, room).map_err(AgentError::io("list", dir));
+    let max_entries = ENTRIES_MAX.saturating_sub(scan.entries_read);
+    let read = || read_entries(dir, max_entries).map_err(AgentError::io("list", dir));
     let mut entries = read()?;
     scan.entries_read += entries.len();
     for _ in 0..ATTEMPTS_MAX {
@@ -296,22 +296,22 @@ fn list(
                 Err(error) => return Err(AgentError::io("inspect", &path)(error)),
             }
         }
-        let again = read()?;
-        let differs = |name: &&Vec<u8>| entries.get(*name) != again.get(*name);
-        let mut changed = entries.keys().chain(again.keys()).filter(differs);
-        if !has_changed && changed.all(|name| log_of(&again, name).is_none()) {
+        let second_listing = read()?;
+        let differs = |name: &&Vec<u8>| entries.get(*name) != second_listing.get(*name);
+        let mut changed = entries.keys().chain(second_listing.keys()).filter(differs);
+        if !has_changed && changed.all(|name| log_of(&second_listing, name).is_none()) {
             return Ok(Some((entries, members)));
         }
-        entries = again;
+        entries = second_listing;
     }
     Ok(None)
 }
 
-fn read_entries(dir: &Path, room: usize) -> io::Result<Entries> {
+fn read_entries(dir: &Path, max_entries: usize) -> io::Result<Entries> {
     let mut entries = Entries::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entries.len() == room {
+        if entries.len() == max_entries {
             return Err(io::Error::other(format!(
                 "the patterns cover more than {ENTRIES_MAX} directory entries"
             )));
@@ -331,13 +331,13 @@ fn add(scan: &mut Scan, dir: &[u8], real: &Path, members: Vec<Member>, may_be_cu
     for Member { name, log, metadata } in members {
         let path = real.join(OsStr::from_bytes(&name));
         if !metadata.is_file() {
-            let what = if metadata.is_symlink() {
+            let reason = if metadata.is_symlink() {
                 "a symbolic link; use its target in `files`"
             } else {
                 "not a regular file"
             };
             scan.warn(format!(
-                "{} is skipped: it is {what}",
+                "{} is skipped: it is {reason}",
                 shown(path.as_os_str().as_bytes())
             ));
             continue;
@@ -360,10 +360,10 @@ fn add(scan: &mut Scan, dir: &[u8], real: &Path, members: Vec<Member>, may_be_cu
     }
 }
 
-/// A file as the tracker sees it.
+/// Builds the tracker's description of a file.
 pub(super) fn describe(name: Vec<u8>, role: Role, metadata: &Metadata) -> File {
     let nanos = |seconds: i64, nanos: i64| seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
-    // The creation time tells a reused inode number apart. Unlike the device number, it survives a reboot.
+    // The creation time distinguishes files that reuse an inode number. Unlike the device number, it survives a reboot.
     let created = metadata
         .created()
         .ok()

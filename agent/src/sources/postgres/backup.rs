@@ -1,4 +1,4 @@
-//! One backup of a cluster, from the session's beginning to the last file.
+//! Takes one physical backup of a PostgreSQL cluster, from opening the session to storing the last file.
 
 mod backup_mode;
 mod configuration;
@@ -38,84 +38,85 @@ use std::{
     },
 };
 
-/// What is to be backed up, and where this host allows it.
+/// The parameters of a backup, including this host's access restrictions.
 pub struct Order {
-    /// How to reach the server.
+    /// Connection settings for the server.
     pub settings: tokio_postgres::Config,
     /// Directories that may be read.
     pub allow: Vec<PathBuf>,
-    /// The agent's state: never read, and where files are staged.
+    /// The agent's state directory. It is never backed up, and files are staged in it.
     pub state_dir: PathBuf,
-    /// Names the run on this host and its slot on the server: at most 43 of a-z, 0-9 and `_`.
+    /// Identifies the run on this host and its slot on the server: at most 43 characters from a-z, 0-9 and `_`.
     pub run: String,
-    /// What the server is told that the backup is.
+    /// The backup label that is passed to the server.
     pub label: String,
-    /// Whether the server is to make its checkpoint at once, with the I/O that takes.
+    /// Whether to request an immediate checkpoint, at the cost of an I/O spike.
     pub fast_checkpoint: bool,
-    /// Set to stop.
+    /// Set to cancel the backup.
     pub cancel: Arc<AtomicBool>,
-    /// Counters.
+    /// Progress counters.
     pub stats: Arc<Stats>,
 }
 
-/// Which pass over files.
+/// The two passes of a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// Data directory and tablespaces, while the server writes to them.
     Data,
-    /// What is only there after the end: WAL and the server's words.
+    /// Files that exist only after the backup has stopped: the WAL, and the label and tablespace map that the server
+    /// returns.
     End,
 }
 
-/// What reads files and stores them: the engine, with whatever is behind it.
+/// Reads and stores files. Implementations use the backup engine.
 pub trait Passes: Sync {
-    /// Stores a selection; all packs are acknowledged when it returns.
+    /// Stores the selected files. Returns once all packs are acknowledged.
     fn pass(&self, selection: Selection, part: Part) -> impl Future<Output = Result<Outcome>> + Send;
 }
 
-/// A backup that is stored, and not yet committed.
+/// A backup that is stored but not yet committed.
 pub struct Taken {
-    /// Trees, problems and owners of all of it.
+    /// The trees, problems and owners of both passes.
     pub outcome: Outcome,
-    /// To be dropped when the snapshot is committed, or given up.
+    /// Drop this once the snapshot is committed or abandoned.
     pub held: Held,
 }
 
-/// What a backup holds on the server and on this host: its session, with the WAL that hangs on it, and staged files.
+/// The resources that a backup holds: its server session, which retains the WAL, and its staged files.
 pub struct Held {
     _session: Session,
     _staging: Staging,
 }
 
-/// A backup that the server knows of.
+/// A backup that has been started on the server.
 struct Begun {
     session: Session,
     server: Server,
     places: Places,
     started_at_ms: u64,
-    /// Where replay begins.
+    /// The position at which WAL replay begins.
     start: Lsn,
-    /// As it was right after the start.
+    /// The control file as it was just after the start.
     control: ControlFile,
     tablespaces: Vec<Tablespace>,
     watch: Arc<PageWatch>,
 }
 
-/// What must be known of a server before it is backed up.
+/// The facts about a server that are needed before it is backed up.
 #[derive(Debug)]
 pub struct Looked {
-    /// Which cluster it is one of.
+    /// The system identifier of its cluster.
     pub system_id: SystemId,
-    /// The segment that it replays, if it is a standby that gets no WAL from another server.
+    /// If the server is a standby that receives no WAL from another server, the segment that it is replaying.
     pub alone_at: Option<Segment>,
 }
 
-/// Looks at the server.
+/// Queries the server's identity and standby state.
 ///
 /// # Errors
-/// When it cannot be reached, or could not be backed up.
-pub async fn look(order: &Order) -> Result<Looked> {
-    let session = Session::open(&order.settings, &order.cancel).await?;
+/// If the server is unreachable or cannot be backed up.
+pub async fn look(request: &Order) -> Result<Looked> {
+    let session = Session::open(&request.settings, &request.cancel).await?;
     let server = Server::ask(&session).await?;
     Ok(Looked {
         system_id: server.system_id,
@@ -130,43 +131,44 @@ pub async fn look(order: &Order) -> Result<Looked> {
 /// Takes a backup of a running cluster.
 ///
 /// # Errors
-/// When the server refuses or is lost, its files are not allowed or not what they should be, the engine fails, or the run
-/// is cancelled. The server is out of backup mode then.
-pub async fn take(order: &Order, passes: &impl Passes) -> Result<Taken> {
-    let begun = begin(order).await?;
+/// If the server reports an error or disconnects, its files are not allowed or fail validation, the engine fails, or
+/// the run is cancelled. In each case, the server has left backup mode.
+pub async fn take(request: &Order, capture: &impl Passes) -> Result<Taken> {
+    let backup = begin(request).await?;
     let data = directories::of_data(
-        order,
-        &begun.places,
-        &begun.control,
-        &begun.watch,
-        &begun.tablespaces,
+        request,
+        &backup.places,
+        &backup.control,
+        &backup.watch,
+        &backup.tablespaces,
     )?;
-    let mut outcome = pass(order, &begun, passes, data, Part::Data).await?;
-    let (wal, staging) = end(order, &begun, &mut outcome).await?;
+    let mut outcome = pass(request, &backup, capture, data, Part::Data).await?;
+    let (wal, staging) = end(request, &backup, &mut outcome).await?;
     let expected = [wal.len(), staging.names()?.len()];
-    let end = directories::of_end(order, &begun.places, wal, &staging)?;
-    let end = pass(order, &begun, passes, end, Part::End).await?;
+    let end = directories::of_end(request, &backup.places, wal, &staging)?;
+    let end = pass(request, &backup, capture, end, Part::End).await?;
     check_all_read(&end, expected)?;
     Ok(Taken {
         outcome: joined(outcome, end),
         held: Held {
-            _session: begun.session,
+            _session: backup.session,
             _staging: staging,
         },
     })
 }
 
-/// Finds the server fit and its files allowed, then lets it begin.
-async fn begin(order: &Order) -> Result<Begun> {
+/// Checks that the server can be backed up and that its files may be read, then starts the backup.
+async fn begin(request: &Order) -> Result<Begun> {
     let started_at_ms = unix_millis();
-    let session = Session::open(&order.settings, &order.cancel).await?;
+    let session = Session::open(&request.settings, &request.cancel).await?;
     let server = Server::ask(&session).await?;
-    let places = Places::open(&server, order)?;
-    // Now, since the start may wait for a checkpoint for long; again then.
-    directories::check_tablespaces(&Server::tablespaces(&session).await?, order)?;
+    let places = Places::open(&server, request)?;
+    // Fail early, because the start may wait a long time for a checkpoint. The tablespaces are checked again
+    // afterwards.
+    directories::check_tablespaces(&Server::tablespaces(&session).await?, request)?;
     tracing::debug!(target: "holdfast::phase", phase = "backup-start");
-    backup_mode::reserve_wal(&session, &slot_name(&order.run)).await?;
-    let start = backup_mode::start(&session, server.version, &order.label, order.fast_checkpoint).await?;
+    backup_mode::reserve_wal(&session, &slot_name(&request.run)).await?;
+    let start = backup_mode::start(&session, server.version, &request.label, request.fast_checkpoint).await?;
     let (_, control) = control_file::read(&places).await?;
     check_control(&server, &control, start)?;
     let tablespaces = Server::tablespaces(&session).await?;
@@ -185,61 +187,72 @@ async fn begin(order: &Order) -> Result<Begun> {
     })
 }
 
-/// Ends the backup on the server once its files are read; stages what it says, and names the WAL that is needed.
-async fn end(order: &Order, begun: &Begun, outcome: &mut Outcome) -> Result<(BTreeSet<Vec<u8>>, Staging)> {
-    if begun.server.is_standby {
-        standby::check(&begun.session).await?;
-        if let Some(doubt) = standby::doubt(&begun.session).await? {
+/// Stops the backup once the data files have been read. Stages the files that the server returns, and lists the
+/// required WAL files.
+async fn end(request: &Order, backup: &Begun, outcome: &mut Outcome) -> Result<(BTreeSet<Vec<u8>>, Staging)> {
+    if backup.server.is_standby {
+        standby::check(&backup.session).await?;
+        if let Some(warning) = standby::doubt(&backup.session).await? {
             report(
-                &order.stats,
+                &request.stats,
                 &mut outcome.problems,
                 b"/postgresql".to_vec(),
-                &doubt,
+                &warning,
             );
         }
     }
-    // pg_control is the last of all files, as with the server's own tools.
-    let (control_bytes, control_at_end) = control_file::read(&begun.places).await?;
-    check_control(&begun.server, &control_at_end, begun.start)?;
+    // Read `pg_control` last, as PostgreSQL's own tools do.
+    let (control_bytes, control_at_end) = control_file::read(&backup.places).await?;
+    check_control(&backup.server, &control_at_end, backup.start)?;
     tracing::debug!(target: "holdfast::phase", phase = "backup-stop");
-    let mut stopped = backup_mode::stop(&begun.session, begun.server.version).await?;
-    if begun.server.is_standby {
-        // What the server says may be further: recovery looks at the file.
-        stopped.stop = standby::end_of(&control_at_end, begun.control.checkpoint.timeline, begun.start)?;
+    let mut stopped = backup_mode::stop(&backup.session, backup.server.version).await?;
+    if backup.server.is_standby {
+        // The server may report a later position, but PostgreSQL recovery uses the one in the control file.
+        stopped.stop = standby::end_of(&control_at_end, backup.control.checkpoint.timeline, backup.start)?;
     }
-    check_words(&stopped, begun)?;
-    for page in begun.watch.end(stopped.stop) {
+    check_words(&stopped, backup)?;
+    for page in backup.watch.end(stopped.stop) {
         let path = format!("/postgresql/{}", page.file).into_bytes();
-        report(&order.stats, &mut outcome.problems, path, &page.problem());
+        report(&request.stats, &mut outcome.problems, path, &page.problem());
     }
-    let (size, timeline) = (begun.control.wal_segment_size, begun.control.checkpoint.timeline);
+    let (size, timeline) = (
+        backup.control.wal_segment_size,
+        backup.control.checkpoint.timeline,
+    );
     outcome.wal = size.segment_before(timeline, stopped.stop).map(|last| WalRange {
-        first: size.segment_at(timeline, begun.start).to_string(),
+        first: size.segment_at(timeline, backup.start).to_string(),
         last: last.to_string(),
         stop_lsn: stopped.stop.0,
     });
-    let config = configuration::save(&begun.session, &begun.server, &begun.places).await?;
-    let staging = stage(order, begun, &stopped, &control_bytes, &config, outcome.left_out)?;
+    let config = configuration::save(&backup.session, &backup.server, &backup.places).await?;
+    let staging = stage(
+        request,
+        backup,
+        &stopped,
+        &control_bytes,
+        &config,
+        outcome.left_out,
+    )?;
     let needed = Needed {
         cluster: Cluster {
-            system_id: begun.server.system_id,
-            version: begun.server.version,
+            system_id: backup.server.system_id,
+            version: backup.server.version,
         },
-        size: begun.control.wal_segment_size,
-        timeline: begun.control.checkpoint.timeline,
-        from: begun.start,
+        size: backup.control.wal_segment_size,
+        timeline: backup.control.checkpoint.timeline,
+        from: backup.start,
         to: stopped.stop,
-        is_standby: begun.server.is_standby,
+        is_standby: backup.server.is_standby,
     };
-    let (dir, shown) = (Arc::clone(&begun.places.wal_dir), begun.places.wal.clone());
-    // Each segment is looked at, on a thread that may wait for the disk.
-    let wal = tokio::task::spawn_blocking(move || needed.find(&dir, &shown))
+    let (dir, display_path) = (Arc::clone(&backup.places.wal_dir), backup.places.wal.clone());
+    // Checking each segment may block on the disk.
+    let wal = tokio::task::spawn_blocking(move || needed.find(&dir, &display_path))
         .await
         .map_err(|error| AgentError::Internal(error.to_string()))??;
     Ok((wal, staging))
 }
 
-/// Another one each time: the slot of a session that was just given up may still be there.
+/// Returns a new slot name on each call, because the slot of a session that was just abandoned may still exist.
 fn slot_name(run: &str) -> String {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     format!("holdfast_{run}_{}", TAKEN.fetch_add(1, Ordering::Relaxed))
@@ -249,38 +262,38 @@ fn unix_millis() -> u64 {
     SystemClock.wall()
 }
 
-/// One pass; it ends when the session does, or a standby's files become those of a primary: without which what it reads is
-/// worth nothing.
+/// Runs one pass. Aborts it if the session closes or a standby is promoted, since either invalidates the files being
+/// read.
 async fn pass(
-    order: &Order,
-    begun: &Begun,
-    passes: &impl Passes,
+    request: &Order,
+    backup: &Begun,
+    capture: &impl Passes,
     selection: Selection,
     part: Part,
 ) -> Result<Outcome> {
-    let session = &begun.session;
-    let pass = passes.pass(selection, part);
+    let session = &backup.session;
+    let pass = capture.pass(selection, part);
     tokio::pin!(pass);
-    let in_vain = async {
+    let aborted = async {
         tokio::select! {
             () = session.closed() => Session::lost(),
-            // The WAL of a backup that has ended stays what it is.
-            error = standby::ended(session), if begun.server.is_standby && part == Part::Data => error,
+            // Once the backup has stopped, a promotion no longer changes its WAL.
+            error = standby::ended(session), if backup.server.is_standby && part == Part::Data => error,
         }
     };
     tokio::select! {
         outcome = &mut pass => outcome,
-        error = in_vain => {
-            order.cancel.store(true, Ordering::Relaxed);
+        error = aborted => {
+            request.cancel.store(true, Ordering::Relaxed);
             let _ = pass.await;
             Err(error)
         }
     }
 }
 
-/// The files are those of the server that was asked, and hold all that it wrote before the backup began.
+/// Checks that the files belong to the connected server and include everything that it wrote before the backup started.
 fn check_control(server: &Server, control: &ControlFile, start: Lsn) -> Result<()> {
-    let why = if control.system_id != server.system_id || control.version != server.version {
+    let reason = if control.system_id != server.system_id || control.version != server.version {
         "they belong to another cluster".to_owned()
     } else if control.checkpoint.lsn < start {
         format!(
@@ -293,22 +306,22 @@ fn check_control(server: &Server, control: &ControlFile, start: Lsn) -> Result<(
     Err(AgentError::Server {
         action: "back up the PostgreSQL server",
         message: format!(
-            "the files in {} do not belong to the connected server: {why}; {CONTAINER_ADVICE}",
+            "the files in {} do not belong to the connected server: {reason}; {CONTAINER_ADVICE}",
             server.data_directory.display()
         ),
         kind: ErrorKind::Invalid,
     })
 }
 
-/// The server's words agree with what was seen.
-fn check_words(stopped: &Stopped, begun: &Begun) -> Result<()> {
-    let label = BackupLabel::parse(&stopped.label, begun.control.wal_segment_size)?;
+/// Checks that the backup label and tablespace map agree with the state observed at the start.
+fn check_words(stopped: &Stopped, backup: &Begun) -> Result<()> {
+    let label = BackupLabel::parse(&stopped.label, backup.control.wal_segment_size)?;
     let map = TablespaceMap::parse(&stopped.tablespace_map)?;
-    let is_known = |oid| begun.tablespaces.iter().any(|tablespace| tablespace.oid == oid);
-    let is_this = label.start == begun.start
-        && label.timeline() == begun.control.checkpoint.timeline
-        && label.from_standby == begun.server.is_standby;
-    let why = if !is_this {
+    let is_known = |oid| backup.tablespaces.iter().any(|tablespace| tablespace.oid == oid);
+    let is_same_backup = label.start == backup.start
+        && label.timeline() == backup.control.checkpoint.timeline
+        && label.from_standby == backup.server.is_standby;
+    let reason = if !is_same_backup {
         "its backup label describes a different backup"
     } else if !map.tablespaces().iter().all(|mapped| is_known(mapped.oid)) {
         "a tablespace was dropped while the backup was starting; run the backup again"
@@ -317,7 +330,7 @@ fn check_words(stopped: &Stopped, begun: &Begun) -> Result<()> {
     };
     Err(AgentError::Server {
         action: "back up the PostgreSQL server",
-        message: why.into(),
+        message: reason.into(),
         kind: ErrorKind::Conflict,
     })
 }
@@ -331,26 +344,26 @@ fn in_manifest(tablespace: &Tablespace) -> ManifestTablespace {
 }
 
 fn stage(
-    order: &Order,
-    begun: &Begun,
+    request: &Order,
+    backup: &Begun,
     stopped: &Stopped,
     control: &[u8],
     config: &configuration::Files,
     unreadable_count: u64,
 ) -> Result<Staging> {
-    let (damaged, damaged_count) = begun.watch.damaged();
+    let (damaged, damaged_count) = backup.watch.damaged();
     let manifest = Manifest {
-        holdfast_postgres_backup: manifest::version(begun.server.is_standby),
-        system_id: begun.server.system_id,
-        version: begun.server.version.major(),
-        server_version: begun.server.version_text.clone(),
-        wal_segment_size: begun.control.wal_segment_size.bytes(),
-        data_checksums: begun.control.data_checksums,
-        timeline: begun.control.checkpoint.timeline,
-        start_lsn: begun.start,
+        holdfast_postgres_backup: manifest::version(backup.server.is_standby),
+        system_id: backup.server.system_id,
+        version: backup.server.version.major(),
+        server_version: backup.server.version_text.clone(),
+        wal_segment_size: backup.control.wal_segment_size.bytes(),
+        data_checksums: backup.control.data_checksums,
+        timeline: backup.control.checkpoint.timeline,
+        start_lsn: backup.start,
         stop_lsn: stopped.stop,
-        started_at_ms: begun.started_at_ms,
-        tablespaces: begun.tablespaces.iter().map(in_manifest).collect(),
+        started_at_ms: backup.started_at_ms,
+        tablespaces: backup.tablespaces.iter().map(in_manifest).collect(),
         damaged,
         damaged_count,
         unreadable_count,
@@ -366,29 +379,29 @@ fn stage(
         files.push(("tablespace_map", &stopped.tablespace_map));
     }
     files.extend(config.iter().map(|(name, bytes)| (*name, &bytes[..])));
-    Staging::of(&order.state_dir, &order.run, &files)
+    Staging::of(&request.state_dir, &request.run, &files)
 }
 
-/// Of the WAL and of what was staged nothing may be missing: without it the rest is worth nothing.
-fn check_all_read(end: &Outcome, expected: [usize; 2]) -> Result<()> {
-    let read = end.trees.iter().map(|tree| match tree.entry.kind {
+/// Checks that every WAL file and staged file was read. The backup is unusable without them.
+fn check_all_read(outcome: &Outcome, expected: [usize; 2]) -> Result<()> {
+    let read = outcome.trees.iter().map(|tree| match tree.entry.kind {
         EntryKind::Dir { files, .. } => files,
         _ => 0,
     });
     if read.eq(expected.map(|files| files as u64)) {
         return Ok(());
     }
-    let why = end.problems.first().map_or_else(String::new, |problem| {
+    let reason = outcome.problems.first().map_or_else(String::new, |problem| {
         format!(": {}: {}", problem.path.escape_ascii(), problem.reason)
     });
     Err(AgentError::Server {
         action: "back up the PostgreSQL server",
-        message: format!("some of its WAL could not be read{why}"),
+        message: format!("some of its WAL could not be read{reason}"),
         kind: ErrorKind::Io,
     })
 }
 
-/// What two passes brought together.
+/// Merges the outcomes of two passes.
 fn joined(mut first: Outcome, second: Outcome) -> Outcome {
     first.trees.extend(second.trees);
     first.problems.extend(second.problems);

@@ -1,4 +1,4 @@
-//! Asks a server, and looks at its directories, to find out whether it is fit to be backed up and to archive its WAL.
+//! Queries a PostgreSQL server and inspects its directories, to check that it can be backed up and can archive its WAL.
 
 pub(super) mod finding;
 mod findings;
@@ -29,45 +29,45 @@ const SETTINGS: &str = "SELECT current_setting('archive_mode'), current_setting(
     current_setting('data_checksums'), current_setting('full_page_writes'), current_setting('fsync'), \
     current_setting('max_replication_slots')::int8, (SELECT count(*) FROM pg_replication_slots), \
     extract(epoch FROM current_setting('archive_timeout')::interval)::int8, current_setting('recovery_target_timeline') = 'latest'";
-/// Only from 15 on.
+/// `archive_library` exists only in version 15 and later.
 const LIBRARY: &str = "SELECT current_setting('archive_library', true)";
 const ARCHIVER: &str = "SELECT last_failed_wal, \
     last_failed_time IS NOT NULL AND (last_archived_time IS NULL OR last_failed_time > last_archived_time) \
     FROM pg_stat_archiver";
 
-/// Whose server is looked at.
+/// Identifies the source and the server to check.
 #[derive(Debug, Clone, Copy)]
 pub struct Asked<'a> {
-    /// As the source is called on this agent.
+    /// The source's name on this agent.
     pub source: &'a str,
-    /// As the cluster is called in the agent's configuration.
+    /// The cluster's name in `agent.toml`.
     pub name: &'a str,
-    /// Its section.
+    /// The cluster's section of `agent.toml`.
     pub cluster: &'a ClusterConfig,
-    /// All of the configuration.
+    /// The agent's whole configuration.
     pub config: &'a Config,
     /// The source's full name.
     pub full_name: &'a SourceRef,
-    /// Its streaming mode; empty if it is not streamed.
+    /// The source's streaming mode; empty if it is not streamed.
     pub streaming: &'a str,
 }
 
-/// Finds what is wrong.
+/// Returns the problems of the server and its host.
 ///
 /// # Errors
-/// When the server cannot be asked.
-pub async fn check(order: &Order, asked: Asked<'_>) -> Result<Vec<Finding>> {
-    let session = Session::open(&order.settings, &order.cancel).await?;
-    let about = About::ask(&session).await?;
-    let has_rights = about.has_rights();
-    let unfit = about.unfit().into_iter();
-    let mut found: Vec<Finding> = unfit
+/// If the server cannot be queried.
+pub async fn check(backup_request: &Order, request: Asked<'_>) -> Result<Vec<Finding>> {
+    let session = Session::open(&backup_request.settings, &backup_request.cancel).await?;
+    let info = About::ask(&session).await?;
+    let has_privileges = info.has_rights();
+    let blockers = info.unfit().into_iter();
+    let mut found: Vec<Finding> = blockers
         .map(|Unfit { what, why, fix, .. }| Finding { what, why, fix })
         .collect();
-    // Without these rights the server does not even tell where its files are.
-    if has_rights {
-        let server = about.server(&session).await?;
-        found.extend(findings(&facts(&session, &server, asked).await?));
+    // Without these privileges, the server does not even reveal its data directory.
+    if has_privileges {
+        let server = info.server(&session).await?;
+        found.extend(findings(&facts(&session, &server, request).await?));
         if server.is_standby && standby::alone_at(&session).await?.is_some() {
             found.push(Finding {
                 what: "standby".into(),
@@ -76,31 +76,39 @@ pub async fn check(order: &Order, asked: Asked<'_>) -> Result<Vec<Finding>> {
                     .into(),
             });
         }
-        found.extend(stream::check(&session, &order.settings, asked.full_name, asked.streaming).await?);
+        found.extend(
+            stream::check(
+                &session,
+                &backup_request.settings,
+                request.full_name,
+                request.streaming,
+            )
+            .await?,
+        );
     }
     Ok(found)
 }
 
-async fn facts(session: &Session, server: &Server, asked: Asked<'_>) -> Result<Facts> {
+async fn facts(session: &Session, server: &Server, request: Asked<'_>) -> Result<Facts> {
     let action = "query the PostgreSQL server's settings";
     let row = session.row(action, SETTINGS, &[]).await?;
     let library = session.row(action, LIBRARY, &[]).await?;
     let archiver = session.row(action, ARCHIVER, &[]).await?;
-    let is_on = |at| Ok::<_, AgentError>(column::<&str>(&row, at)? == "on");
+    let is_on = |index| Ok::<_, AgentError>(column::<&str>(&row, index)? == "on");
     let (library, last_failed): (Option<&str>, Option<&str>) = (column(&library, 0)?, column(&archiver, 0)?);
     let command = column::<&str>(&row, 1)?;
-    let config = asked.config;
+    let config = request.config;
     let wal = server.data_directory.join("pg_wal");
     let (ready, oldest_ready) = ready(&wal.join("archive_status"));
     let (not_allowed, unreadable) = refused(config, server, &Server::tablespaces(session).await?);
     Ok(Facts {
-        source: asked.source.to_owned(),
-        name: asked.name.to_owned(),
+        source: request.source.to_owned(),
+        name: request.name.to_owned(),
         socket: config.socket.clone(),
         program: std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/usr/bin/holdfast-agent")),
         data_directory: server.data_directory.clone(),
         is_standby: server.is_standby,
-        is_streamed: !asked.streaming.is_empty(),
+        is_streamed: !request.streaming.is_empty(),
         archive_mode: column::<&str>(&row, 0)?.to_owned(),
         pushes: Pushes::of(command),
         program_is_there: findings::program_of(command).is_none_or(|program| program.exists()),
@@ -118,7 +126,7 @@ async fn facts(session: &Session, server: &Server, asked: Asked<'_>) -> Result<F
         ready,
         oldest_ready,
         wal_space: space(&wal),
-        server_user: other_user(&server.data_directory, asked),
+        server_user: other_user(&server.data_directory, request),
         allow: config.allow.clone(),
         not_allowed,
         unreadable,
@@ -126,8 +134,8 @@ async fn facts(session: &Session, server: &Server, asked: Asked<'_>) -> Result<F
     })
 }
 
-/// Files that wait to be archived, and for how long the first of them does. Counted by the agent: the server tells it to
-/// superusers only.
+/// Returns the number of WAL files that wait to be archived, and the age of the oldest. The agent counts them itself,
+/// because the server reports them only to superusers.
 fn ready(dir: &Path) -> (usize, Duration) {
     let (mut count, mut oldest) = (0, Duration::ZERO);
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -137,10 +145,10 @@ fn ready(dir: &Path) -> (usize, Duration) {
             .is_some_and(|extension| extension == "ready")
         {
             count += 1;
-            let since = entry.metadata().and_then(|about| about.modified());
-            let age = since
+            let modified = entry.metadata().and_then(|metadata| metadata.modified());
+            let age = modified
                 .ok()
-                .and_then(|since| holdfast_core::now().duration_since(since).ok());
+                .and_then(|modified| holdfast_core::now().duration_since(modified).ok());
             oldest = oldest.max(age.unwrap_or_default());
         }
     }
@@ -148,31 +156,33 @@ fn ready(dir: &Path) -> (usize, Duration) {
 }
 
 fn space(dir: &Path) -> Option<WalSpace> {
-    let about = rustix::fs::statvfs(dir).ok()?;
+    let stat = rustix::fs::statvfs(dir).ok()?;
     Some(WalSpace {
-        free: about.f_bavail * about.f_frsize,
-        all: about.f_blocks * about.f_frsize,
+        free: stat.f_bavail * stat.f_frsize,
+        all: stat.f_blocks * stat.f_frsize,
     })
 }
 
-/// Whether two paths lead to one socket; `/run` and `/var/run` do.
-fn is_same(named: Option<&Path>, ours: Option<&Path>) -> bool {
+/// Whether two paths lead to the same socket, as paths through `/run` and `/var/run` do.
+fn is_same(configured: Option<&Path>, agent_socket: Option<&Path>) -> bool {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    match (named, ours) {
-        (Some(named), Some(ours)) => real(named) == real(ours),
+    match (configured, agent_socket) {
+        (Some(configured), Some(agent_socket)) => real(configured) == real(agent_socket),
         _ => false,
     }
 }
 
-/// Whom the server runs as, if that is not who may push and fetch.
-fn other_user(data: &Path, asked: Asked<'_>) -> Option<String> {
+/// Returns the user that the server runs as, if that user may not push and fetch WAL.
+fn other_user(data: &Path, request: Asked<'_>) -> Option<String> {
     let owner = std::fs::metadata(data).ok()?.uid();
-    let may = check_caller(owner, asked.cluster, asked.name);
-    may.is_err()
+    let permission = check_caller(owner, request.cluster, request.name);
+    permission
+        .is_err()
         .then(|| user_name(owner).unwrap_or_else(|| owner.to_string()))
 }
 
-/// Links in the place of the cluster's directories and databases. Single files of relations are looked for by backups.
+/// Returns the symbolic links that replace directories or databases of the cluster. Links for individual relation files
+/// are detected by backups instead.
 fn moved(server: &Server) -> Vec<PathBuf> {
     let (layout, data) = (Layout::new(server.version), &server.data_directory);
     let mut found = Vec::new();
@@ -188,29 +198,29 @@ fn moved(server: &Server) -> Vec<PathBuf> {
     found
 }
 
-/// Places of the cluster that the configuration does not allow, and those that the host does not.
+/// Returns the cluster's directories that `agent.toml` does not allow, and those that the agent cannot read.
 fn refused(
     config: &Config,
     server: &Server,
     tablespaces: &[Tablespace],
 ) -> (Vec<PathBuf>, Vec<(PathBuf, String)>) {
     let data = &server.data_directory;
-    let places = [data.clone(), data.join("pg_wal")]
+    let dirs = [data.clone(), data.join("pg_wal")]
         .into_iter()
         .chain(tablespaces.iter().map(|tablespace| tablespace.location.clone()));
     let (mut not_allowed, mut unreadable) = (Vec::new(), Vec::new());
-    for place in places {
-        let real = match place.canonicalize() {
+    for dir in dirs {
+        let real = match dir.canonicalize() {
             Ok(real) => real,
             Err(error) => {
-                unreadable.push((place, error.to_string()));
+                unreadable.push((dir, error.to_string()));
                 continue;
             }
         };
         if check_allowed(&real, &config.allow).is_err() {
             not_allowed.push(real);
         } else if let Err(error) = std::fs::read_dir(&real) {
-            unreadable.push((place, error.to_string()));
+            unreadable.push((dir, error.to_string()));
         }
     }
     (not_allowed, unreadable)

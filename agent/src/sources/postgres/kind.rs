@@ -23,10 +23,10 @@ pub(crate) struct Postgres(pub PostgresSpec);
 #[async_trait]
 impl SourceKind for Postgres {
     async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
-        let order = order(context, source, &self.0)?;
-        let server = postgres::look(&order).await?;
+        let request = order(context, source, &self.0)?;
+        let server = postgres::look(&request).await?;
         Ok(Box::new(PostgresCapture {
-            order,
+            order: request,
             server,
             held: None,
         }))
@@ -34,25 +34,26 @@ impl SourceKind for Postgres {
 
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let spec = &self.0;
-        let order = order(context, source, spec)?;
-        let (config, own) = (&context.config, &context.state.membership.name);
-        // What the server's commands name: of another agent's source its section here.
-        let section =
-            crate::config::postgres::section_of(config, own, source).filter(|_| source.agent != *own);
+        let request = order(context, source, spec)?;
+        let (config, agent_name) = (&context.config, &context.state.membership.name);
+        // The names that the server's archive commands use. For another agent's source, both are the name of the local
+        // section.
+        let section = crate::config::postgres::section_of(config, agent_name, source)
+            .filter(|_| source.agent != *agent_name);
         let (pushed_as, name) = section
             .map_or((source.source.as_str(), spec.cluster.as_str()), |(name, _)| {
                 (name.as_str(), name.as_str())
             });
-        let asked = postgres::Asked {
+        let check_request = postgres::Asked {
             source: pushed_as,
             name,
-            cluster: crate::config::postgres::cluster_of(config, own, source, &spec.cluster)?,
+            cluster: crate::config::postgres::cluster_of(config, agent_name, source, &spec.cluster)?,
             config,
             full_name: source,
             streaming: &spec.streaming,
         };
-        let found = postgres::check(&order, asked).await?;
-        let findings = found.into_iter().map(|finding| {
+        let problems = postgres::check(&request, check_request).await?;
+        let findings = problems.into_iter().map(|finding| {
             let postgres::Finding { what, why, fix } = finding;
             CheckFinding { what, why, fix }
         });
@@ -76,8 +77,8 @@ impl Follower for WalFollower {
 }
 
 fn order(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<Order> {
-    let own = &context.state.membership.name;
-    let cluster = crate::config::postgres::cluster_of(&context.config, own, source, &spec.cluster)?;
+    let agent_name = &context.state.membership.name;
+    let cluster = crate::config::postgres::cluster_of(&context.config, agent_name, source, &spec.cluster)?;
     let servers = &context.state.servers;
     servers.update(source, |record| record.section = spec.cluster.parse().ok());
     servers.refresh.notify_one();

@@ -1,15 +1,17 @@
-//! Logins that do not lead to a server's own session: connection poolers, and what helps when `pg_hba.conf` refuses the agent.
+//! Diagnoses logins that do not yield a dedicated server session: detects connection poolers, and gives advice when
+//! `pg_hba.conf` rejects the agent.
 
 use tokio::io::AsyncReadExt as _;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, config::Host};
 
-/// Bytes of a cancel request: its length, its code, the process id and the key.
+/// The size of a cancel request, which holds its length, its code, the process ID and the key.
 const CANCEL_REQUEST_LEN: usize = 16;
 
-/// Whether a pooler stands between: it announces a process id of its own invention at login. Changes nothing in the session.
+/// Whether the connection goes through a pooler, which announces a made-up process ID at login. The check does not
+/// change the session.
 pub(super) async fn is_pooled(client: &Client) -> Result<bool, tokio_postgres::Error> {
-    let answer = client.simple_query("SELECT pg_catalog.pg_backend_pid()").await?;
-    let backend = answer.iter().find_map(|message| match message {
+    let response = client.simple_query("SELECT pg_catalog.pg_backend_pid()").await?;
+    let backend = response.iter().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => row.try_get(0).ok()??.parse::<i32>().ok(),
         _ => None,
     });
@@ -18,7 +20,8 @@ pub(super) async fn is_pooled(client: &Client) -> Result<bool, tokio_postgres::E
         .is_some_and(|(backend, announced)| backend != announced))
 }
 
-/// The driver shows it only in a cancel request, which is written to memory here.
+/// Returns the process ID that was announced at login. The driver exposes it only in a cancel request, so one is
+/// written to memory.
 async fn announced_pid(client: &Client) -> Option<i32> {
     let (writer, mut reader) = tokio::io::duplex(CANCEL_REQUEST_LEN);
     let token = client.cancel_token();
@@ -30,7 +33,8 @@ async fn announced_pid(client: &Client) -> Option<i32> {
     tokio::join!(token.cancel_query_raw(writer, NoTls), read).1
 }
 
-/// What helps when the server refuses the login of an agent that runs as `account`, and no password is the reason.
+/// Returns advice for a login that the server rejected for a reason other than the password. `account` is the user that
+/// the agent runs as.
 pub(super) fn remedy(settings: &Config, account: &str) -> String {
     if !matches!(settings.get_hosts().first(), Some(Host::Unix(_))) {
         return "the agent does not use TLS for the local server; if pg_hba.conf requires TLS, specify the server's \

@@ -1,32 +1,32 @@
-//! One short question to a source's server: which cluster it is, and whether it archives.
+//! A quick query to a source's PostgreSQL server that identifies its cluster and finds out whether it archives WAL.
 
 use super::{Session, column};
 use crate::{config::postgres::ClusterConfig, error::Result};
 use holdfast_postgres::SystemId;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-/// Longest wait for the answer.
+/// Timeout for the probe.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const QUERY: &str = "SELECT system_identifier, pg_is_in_recovery(), current_setting('archive_mode'), last_archived_wal, \
     current_setting('data_directory') FROM pg_control_system(), pg_stat_archiver";
 
-/// What a server answered.
+/// The server's identity and archiving state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Probe {
     pub system_id: SystemId,
     pub is_standby: bool,
-    /// It runs its `archive_command` in the role that it has now.
+    /// Whether the server runs its `archive_command` in its current role.
     pub is_archiving: bool,
-    /// The last file for which that succeeded.
+    /// The last file that was archived successfully.
     pub last_archived: Option<String>,
     pub data_directory: PathBuf,
 }
 
 impl Probe {
-    /// Asks the server of a section; none when it does not answer.
+    /// Probes the server of a section. Returns `None` if it does not respond or the query fails.
     pub async fn of(section: &ClusterConfig) -> Option<Self> {
-        let answer = tokio::time::timeout(TIMEOUT, Self::ask(section)).await.ok()?;
-        answer
+        let result = tokio::time::timeout(TIMEOUT, Self::ask(section)).await.ok()?;
+        result
             .inspect_err(|error| tracing::debug!(%error, "cannot query the server's archiving state"))
             .ok()
     }

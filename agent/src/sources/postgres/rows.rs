@@ -1,4 +1,5 @@
-//! Estimates the number of rows in a cluster. Unlike its size, this distinguishes a deletion from `VACUUM FULL`.
+//! Estimates the number of rows in a cluster. Unlike the cluster's size, this distinguishes a deletion from `VACUUM
+//! FULL`.
 
 use super::{
     Order,
@@ -7,16 +8,17 @@ use super::{
 use crate::error::Result;
 use std::time::Duration;
 
-/// Each database needs a connection, so larger clusters are not counted.
+/// Clusters with more databases than this are not counted, because each database needs a connection.
 const DATABASES_MAX: usize = 32;
-/// The limit for all databases together.
+/// Timeout for all databases together.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connecting to a template would make `CREATE DATABASE` wait.
+/// Lists the databases except templates, because connecting to a template would make `CREATE DATABASE` wait.
 const DATABASES: &str = "SELECT datname::text, has_database_privilege(oid, 'CONNECT') FROM pg_database \
     WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
-/// The counters are reset by a crash and absent on a standby, and `reltuples` changes only with `VACUUM` and `ANALYZE`.
-/// The larger one counts, unless the counters show that the rows were deleted. The query locks no table.
+/// Estimates the rows of one database. The statistics counters are reset by a crash and absent on a standby, and
+/// `reltuples` changes only with `VACUUM` and `ANALYZE`. The larger value is used, unless the counters show that the
+/// rows were deleted. The query locks no table.
 const ROWS: &str = "SELECT coalesce(sum(CASE \
         WHEN least(pg_stat_get_tuples_deleted(oid), pg_stat_get_dead_tuples(oid)) >= greatest(reltuples * 0.9, 1) \
         THEN pg_stat_get_live_tuples(oid) \
@@ -33,9 +35,9 @@ pub struct Rows {
     pub deleted: u64,
 }
 
-/// None if any database cannot be queried. That does not affect the backup.
-pub async fn estimate(order: &Order) -> Option<Rows> {
-    match tokio::time::timeout(TIMEOUT, count(order)).await {
+/// Returns the totals, or `None` if any database cannot be queried. A failure does not affect the backup.
+pub async fn estimate(request: &Order) -> Option<Rows> {
+    match tokio::time::timeout(TIMEOUT, count(request)).await {
         Ok(Ok(rows)) => rows,
         Ok(Err(error)) => {
             tracing::debug!(%error, "cannot estimate the number of rows");
@@ -45,20 +47,20 @@ pub async fn estimate(order: &Order) -> Option<Rows> {
     }
 }
 
-async fn count(order: &Order) -> Result<Option<Rows>> {
+async fn count(request: &Order) -> Result<Option<Rows>> {
     const ACTION: &str = "estimate the number of rows";
-    let session = Session::open(&order.settings, &order.cancel).await?;
+    let session = Session::open(&request.settings, &request.cancel).await?;
     let databases = session.rows(ACTION, DATABASES).await?;
-    // The last query of a session must be of this form.
+    // End the session with `last_row`, so that the server does not log a connection reset.
     session.last_row(ACTION, "SELECT 1").await?;
     if databases.len() > DATABASES_MAX || databases.iter().any(|row| !column(row, 1).unwrap_or(false)) {
         return Ok(None);
     }
     let mut total = Rows::default();
     for database in &databases {
-        let mut settings = order.settings.clone();
+        let mut settings = request.settings.clone();
         settings.dbname(column::<String>(database, 0)?);
-        let session = Session::open(&settings, &order.cancel).await?;
+        let session = Session::open(&settings, &request.cancel).await?;
         let row = session.last_row(ACTION, ROWS).await?;
         for (index, sum) in [&mut total.live, &mut total.deleted].into_iter().enumerate() {
             *sum = sum.saturating_add(u64::try_from(column::<i64>(&row, index)?).unwrap_or(0));

@@ -1,4 +1,5 @@
-//! What a server says of itself before a backup, and why it might not be backed up.
+//! Queries a PostgreSQL server's identity and settings before a backup, and finds the reasons why it cannot be backed
+//! up.
 
 use super::session::{Session, column};
 use crate::error::{AgentError, Result};
@@ -17,7 +18,7 @@ const DATA_DIRECTORY: &str = "SELECT current_setting('data_directory')";
 const TABLESPACES: &str = "SELECT oid, spcname::text, pg_tablespace_location(oid) FROM pg_tablespace \
     WHERE spcname NOT IN ('pg_default', 'pg_global') ORDER BY oid";
 
-/// What to do if the server's paths do not lead to its files on this host.
+/// Advice for the case that the server's paths do not lead to its files on this host.
 pub(super) const CONTAINER_ADVICE: &str = "if the server runs in a container, mount its volume at the same path on the \
     host and in the container, or back it up with a `postgres_dump` source";
 
@@ -25,12 +26,12 @@ pub(super) const CONTAINER_ADVICE: &str = "if the server runs in a container, mo
 #[derive(Debug)]
 pub(super) struct Server {
     pub version: PgVersion,
-    /// As people know it: `15.10`.
+    /// The version for display, such as `15.10`.
     pub version_text: String,
     pub system_id: SystemId,
-    /// As the server names it; links in it are not followed.
+    /// The path as the server reports it, with symbolic links unresolved.
     pub data_directory: PathBuf,
-    /// It replays another server's WAL, and takes no writes.
+    /// Whether the server replays another server's WAL and accepts no writes.
     pub is_standby: bool,
 }
 
@@ -42,18 +43,18 @@ pub(super) struct Tablespace {
     pub location: PathBuf,
 }
 
-/// What keeps a server from being backed up at all.
+/// A problem that prevents any backup of a server.
 #[derive(Debug)]
 pub(super) struct Unfit {
-    /// A setting, or a role.
+    /// The setting or role that causes the problem.
     pub what: String,
     pub why: String,
-    /// What to type, and where.
+    /// The commands that fix the problem, and where to run them.
     pub fix: String,
     kind: ErrorKind,
 }
 
-/// What a server says of itself to everybody who may connect.
+/// The information that a server gives to any role that can connect.
 #[derive(Debug)]
 pub(super) struct About {
     version: PgVersion,
@@ -66,10 +67,10 @@ pub(super) struct About {
 }
 
 impl About {
-    /// Asks it.
+    /// Queries the server.
     ///
     /// # Errors
-    /// `Unsupported` for unknown versions.
+    /// `Unsupported` for an unknown server version.
     pub async fn ask(session: &Session) -> Result<Self> {
         let action = "identify the PostgreSQL server";
         let row = session.row(action, ABOUT, &[]).await?;
@@ -77,12 +78,12 @@ impl About {
         let version = PgVersion::from_server_version_num(u32::try_from(number).unwrap_or(0))?;
         let functions: &[&str] = &functions(version);
         let may_execute = session.row(action, MAY_EXECUTE, &[&functions]).await?;
-        let text = |at| column::<&str>(&row, at).map(str::to_owned);
+        let text = |index| column::<&str>(&row, index).map(str::to_owned);
         let system_id: i64 = column(&row, 5)?;
         Ok(Self {
             version,
             version_text: text(1)?.split(' ').next().unwrap_or_default().to_owned(),
-            // SQL has no unsigned numbers.
+            // SQL has no unsigned integers.
             system_id: SystemId(system_id.cast_unsigned()),
             is_standby: column(&row, 2)?,
             wal_level: text(3)?,
@@ -91,11 +92,11 @@ impl About {
         })
     }
 
-    /// Why it cannot be backed up, in the order in which that is mended.
+    /// Returns the problems that prevent a backup, in the order in which they should be fixed.
     pub fn unfit(&self) -> Vec<Unfit> {
-        let mut found = Vec::new();
+        let mut blockers = Vec::new();
         if self.wal_level == "minimal" {
-            found.push(Unfit {
+            blockers.push(Unfit {
                 what: "wal_level".into(),
                 why: "it is minimal, which does not support backups".into(),
                 fix: "ALTER SYSTEM SET wal_level = replica; then restart the server".into(),
@@ -104,7 +105,7 @@ impl About {
         }
         if !self.has_rights {
             let role = format!("\"{}\"", self.role.replace('"', "\"\""));
-            found.push(Unfit {
+            blockers.push(Unfit {
                 what: format!("role {role}"),
                 why: "it is not permitted to start a backup; run this as a superuser in the database that the \
                      agent connects to"
@@ -116,15 +117,15 @@ impl About {
                 kind: ErrorKind::Denied,
             });
         }
-        found
+        blockers
     }
 
-    /// Whether it tells more than that.
+    /// Whether the role has the privileges to take a backup and to query the remaining details.
     pub fn has_rights(&self) -> bool {
         self.has_rights
     }
 
-    /// Asks for the rest, which needs the rights.
+    /// Queries the remaining details, which requires those privileges.
     pub async fn server(self, session: &Session) -> Result<Server> {
         let action = "identify the PostgreSQL server";
         let directory = session.row(action, DATA_DIRECTORY, &[]).await?;
@@ -140,14 +141,15 @@ impl About {
 }
 
 impl Server {
-    /// Asks it.
+    /// Queries the server and checks that it can be backed up.
     ///
     /// # Errors
-    /// `Unsupported` for unknown versions, `Invalid` and `Denied` for what must be set or granted first.
+    /// `Unsupported` for an unknown server version; `Invalid` or `Denied` if a setting must be changed or a privilege
+    /// granted first.
     pub async fn ask(session: &Session) -> Result<Self> {
-        let about = About::ask(session).await?;
-        match about.unfit().into_iter().next() {
-            None => about.server(session).await,
+        let overview = About::ask(session).await?;
+        match overview.unfit().into_iter().next() {
+            None => overview.server(session).await,
             Some(Unfit { what, why, fix, kind }) => Err(AgentError::Server {
                 action: "back up the PostgreSQL server",
                 message: format!("{what}: {why}: {fix}"),
@@ -156,7 +158,7 @@ impl Server {
         }
     }
 
-    /// Its tablespaces now, but for those that lie in the data directory.
+    /// Returns the current tablespaces, except those inside the data directory.
     pub async fn tablespaces(session: &Session) -> Result<Vec<Tablespace>> {
         let rows = session
             .rows("query the PostgreSQL server's tablespaces", TABLESPACES)
@@ -164,7 +166,7 @@ impl Server {
         let mut found = Vec::with_capacity(rows.len());
         for row in rows {
             let location: Option<&str> = column(&row, 2)?;
-            // Relative, or none: in place.
+            // A relative or missing location denotes an in-place tablespace.
             if let Some(location) = location.filter(|location| location.starts_with('/')) {
                 found.push(Tablespace {
                     oid: column(&row, 0)?,
@@ -192,7 +194,7 @@ pub(super) fn locate_data(dir: &Path) -> Result<PathBuf> {
     })
 }
 
-/// What begins and ends a backup in that version.
+/// Returns the signatures of the SQL functions that start and stop a backup in this version.
 fn functions(version: PgVersion) -> [&'static str; 2] {
     if version >= PgVersion::V15 {
         ["pg_backup_start(text, boolean)", "pg_backup_stop(boolean)"]

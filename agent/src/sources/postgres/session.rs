@@ -1,4 +1,4 @@
-//! One session with a server, watched while it lasts.
+//! A SQL session with a PostgreSQL server. Its queries can be cancelled, and the loss of its connection is detected.
 
 use super::login;
 use crate::{
@@ -23,18 +23,18 @@ use tokio_postgres::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long a query goes on before it is seen that the run was cancelled.
+/// How often a running query checks whether the job was cancelled.
 const CANCEL_LOOK: Duration = Duration::from_millis(100);
-/// Longest wait for the server to take the wish to end a query.
+/// Timeout for sending a cancel request to the server.
 const CANCEL_PATIENCE: Duration = Duration::from_secs(2);
-/// Where servers listen unless told.
+/// PostgreSQL's default port.
 pub(super) const DEFAULT_PORT: u16 = 5432;
-/// Disables the timeouts of roles and databases that this server version has. The search path is set first: a database's owner
-/// could otherwise make the session run functions of their own.
+/// Disables the timeouts of roles and databases that this server version has. The search path is set first, because a
+/// database's owner could otherwise make the session run the owner's functions.
 const SETTINGS: &str = "SET search_path = pg_catalog; SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN \
     ('statement_timeout', 'lock_timeout', 'idle_session_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
 
-/// A session. The server undoes what hangs on it when it is dropped.
+/// A session. When it is dropped, the server releases everything that is tied to it.
 pub(crate) struct Session {
     client: Client,
     connection: JoinHandle<()>,
@@ -44,23 +44,23 @@ pub(crate) struct Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // Closes the socket at once: a farewell would wait for the query that runs.
+        // Close the socket immediately, because a clean shutdown would wait for the running query.
         self.connection.abort();
     }
 }
 
 impl Session {
-    /// Connects; `cancel` ends every query.
+    /// Connects to the server. Setting `cancel` aborts any query.
     pub async fn open(settings: &tokio_postgres::Config, cancel: &Arc<AtomicBool>) -> Result<Self> {
         let (client, connection) = settings.connect(NoTls).await.map_err(|error| {
             let mut failure = failure("connect to the PostgreSQL server", &error);
             if let AgentError::Server { message, .. } = &mut failure {
                 message.push_str(&format!(" ({})", places(settings)));
-                let is_refused = error
+                let is_wrong_password = error
                     .code()
                     .is_some_and(|code| *code == SqlState::INVALID_PASSWORD);
-                if let Some(odd) = odd_password(settings.get_password()).filter(|_| is_refused) {
-                    message.push_str(&format!("; check password_file: {odd}"));
+                if let Some(mistake) = odd_password(settings.get_password()).filter(|_| is_wrong_password) {
+                    message.push_str(&format!("; check password_file: {mistake}"));
                 }
                 let wants_tls = settings.get_ssl_mode() == SslMode::Require;
                 if wants_tls {
@@ -87,7 +87,7 @@ impl Session {
             closed,
             cancel: Arc::clone(cancel),
         };
-        // Before anything is set: in a pool, settings would stay behind for other clients.
+        // Check this before changing any setting, because in a pool the settings would persist for other clients.
         if session
             .watched("set up the session", login::is_pooled(&session.client))
             .await?
@@ -99,33 +99,33 @@ impl Session {
                 places(settings)
             )));
         }
-        let set = session.client.batch_execute(SETTINGS);
-        session.watched("set up the session", set).await?;
+        let setup = session.client.batch_execute(SETTINGS);
+        session.watched("set up the session", setup).await?;
         Ok(session)
     }
 
-    /// The one row that a query brings.
+    /// Runs a query that returns exactly one row.
     pub async fn row(&self, action: &'static str, sql: &str, params: &[&(dyn ToSql + Sync)]) -> Result<Row> {
         self.watched(action, self.client.query_one(sql, params)).await
     }
 
-    /// The one row of the last query. No statement is prepared: the server would log the reset of a socket that is closed before
-    /// the statement is.
+    /// Runs the session's last query, which returns exactly one row. It uses no prepared statement, because the server
+    /// would log a connection reset if the socket were closed before the statement.
     pub async fn last_row(self, action: &'static str, sql: &str) -> Result<Row> {
         self.watched(action, self.client.query_typed_one(sql, &[])).await
     }
 
-    /// All rows that a query brings.
+    /// Runs a query and returns all rows.
     pub async fn rows(&self, action: &'static str, sql: &str) -> Result<Vec<Row>> {
         self.watched(action, self.client.query(sql, &[])).await
     }
 
-    /// Returns when the session has ended.
+    /// Waits until the connection has closed.
     pub async fn closed(&self) {
         self.closed.cancelled().await;
     }
 
-    /// What to say when it ended too early.
+    /// Returns the error for a session that ended too early.
     pub fn lost() -> AgentError {
         AgentError::Server {
             action: "keep the PostgreSQL session open",
@@ -134,18 +134,18 @@ impl Session {
         }
     }
 
-    /// Waits for an answer, or for the run's end, which ends the query too.
+    /// Waits for a query's result. If the job is cancelled first, it also cancels the query on the server.
     async fn watched<T>(
         &self,
         action: &'static str,
         query: impl Future<Output = std::result::Result<T, tokio_postgres::Error>>,
     ) -> Result<T> {
         tokio::select! {
-            answer = query => answer.map_err(|error| failure(action, &error)),
+            result = query => result.map_err(|error| failure(action, &error)),
             () = self.cancelled() => {
-                // A server that waits for a checkpoint would not notice a closed socket.
-                let end = self.client.cancel_token();
-                let _ = tokio::time::timeout(CANCEL_PATIENCE, end.cancel_query(NoTls)).await;
+                // Send a cancel request, because a server that waits for a checkpoint would not notice a closed socket.
+                let token = self.client.cancel_token();
+                let _ = tokio::time::timeout(CANCEL_PATIENCE, token.cancel_query(NoTls)).await;
                 Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()))
             }
         }
@@ -158,13 +158,13 @@ impl Session {
     }
 }
 
-/// A value of a row.
+/// Returns the value of a row's column.
 pub(crate) fn column<'r, T: tokio_postgres::types::FromSql<'r>>(row: &'r Row, index: usize) -> Result<T> {
     row.try_get(index)
         .map_err(|error| failure("read the PostgreSQL server's response", &error))
 }
 
-/// What of a password may not have been meant: all of the file counts, but for line ends behind it.
+/// Describes a likely mistake in a password file. The whole file is the password, except for trailing line endings.
 fn odd_password(password: Option<&[u8]>) -> Option<&'static str> {
     let password = String::from_utf8_lossy(password?);
     let ends = [password.chars().next(), password.chars().next_back()];
@@ -177,45 +177,56 @@ fn odd_password(password: Option<&[u8]>) -> Option<&'static str> {
     }
 }
 
-/// Where a server is looked for.
+/// Describes the addresses and sockets at which the server is expected.
 fn places(settings: &tokio_postgres::Config) -> String {
     let ports = settings.get_ports();
-    let port = |at: usize| ports.get(at).or(ports.first()).copied().unwrap_or(DEFAULT_PORT);
+    let port = |index: usize| {
+        ports
+            .get(index)
+            .or(ports.first())
+            .copied()
+            .unwrap_or(DEFAULT_PORT)
+    };
     let hosts = settings.get_hosts().iter().enumerate();
-    let places = hosts.map(|(at, host)| match host {
-        Host::Tcp(name) => format!("{name}, port {}", port(at)),
-        Host::Unix(dir) => dir.join(format!(".s.PGSQL.{}", port(at))).display().to_string(),
+    let endpoints = hosts.map(|(index, host)| match host {
+        Host::Tcp(name) => format!("{name}, port {}", port(index)),
+        Host::Unix(dir) => dir
+            .join(format!(".s.PGSQL.{}", port(index)))
+            .display()
+            .to_string(),
     });
-    let mut places: Vec<String> = places.collect();
-    if places.is_empty() {
+    let mut endpoints: Vec<String> = endpoints.collect();
+    if endpoints.is_empty() {
         let addresses = settings.get_hostaddrs().iter().enumerate();
-        places.extend(addresses.map(|(at, address)| format!("{address}, port {}", port(at))));
+        endpoints.extend(addresses.map(|(index, address)| format!("{address}, port {}", port(index))));
     }
-    places.join("; ")
+    endpoints.join("; ")
 }
 
 fn failure(action: &'static str, error: &tokio_postgres::Error) -> AgentError {
-    let Some(refusal) = error.as_db_error() else {
-        let why = error.source().map_or_else(String::new, |why| format!(": {why}"));
+    let Some(db_error) = error.as_db_error() else {
+        let cause = error
+            .source()
+            .map_or_else(String::new, |cause| format!(": {cause}"));
         return AgentError::Server {
             action,
-            message: format!("{error}{why}"),
+            message: format!("{error}{cause}"),
             kind: ErrorKind::Unavailable,
         };
     };
-    let mut message = refusal.message().to_owned();
-    for more in [refusal.detail(), refusal.hint()].into_iter().flatten() {
+    let mut message = db_error.message().to_owned();
+    for extra in [db_error.detail(), db_error.hint()].into_iter().flatten() {
         message.push_str("; ");
-        message.push_str(more);
+        message.push_str(extra);
     }
     AgentError::Server {
         action,
         message,
-        kind: kind_of(refusal.code()),
+        kind: kind_of(db_error.code()),
     }
 }
 
-/// By the classes of SQLSTATE.
+/// Maps a SQLSTATE to an error kind, mostly by its class.
 pub(super) fn kind_of(code: &SqlState) -> ErrorKind {
     match code.code().as_bytes() {
         [b'2', b'8', ..] | b"42501" => ErrorKind::Denied,

@@ -1,6 +1,8 @@
-//! Whether a standby that follows nobody is still at what its cluster is: its files of last week would make a snapshot of today.
+//! Detects a standby that is not replicating and has fallen behind its cluster. A backup of it would present old data
+//! as current.
 //!
-//! Times of its own say little, since a primary may be idle. The archive knows what the cluster wrote since.
+//! The standby's own timestamps prove little, because the primary may be idle. The WAL archive shows what the cluster
+//! has written since.
 
 use crate::{
     error::{AgentError, Result},
@@ -12,14 +14,15 @@ use holdfast_postgres::Segment;
 use holdfast_proto::v1::{self, BrowseJournalRequest, JournalFile};
 use std::time::Duration;
 
-/// WAL that was archived longer ago than this should have been replayed: a standby that lives on the archive alone is a few
-/// segments behind, and catches up.
+/// WAL that was archived longer ago than this should have been replayed. A standby that is fed only from the archive
+/// lags by a few segments, but catches up.
 const BEHIND_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Refuses a standby that is at that segment and gets no WAL, if the archive has had more of it for long; `now` is the catalog's.
+/// Rejects a non-replicating standby at segment `at` if a later segment was archived long ago. `now` is the catalog's
+/// time.
 ///
 /// # Errors
-/// `Conflict` then; otherwise when no controller answers.
+/// `Conflict` if the standby is stale; another error if no controller responds.
 pub async fn refuse(connection: &Connection, source: &SourceRef, at: Segment, now: u64) -> Result<()> {
     let request = BrowseJournalRequest {
         source: Some(v1::SourceRef {
@@ -29,13 +32,13 @@ pub async fn refuse(connection: &Connection, source: &SourceRef, at: Segment, no
         after: at.to_string(),
         generation: None,
     };
-    let answer = data_client(connection.clone()).browse_journal(request).await;
-    let files = answer.map_err(Fault::from)?.into_inner().files;
+    let response = data_client(connection.clone()).browse_journal(request).await;
+    let files = response.map_err(Fault::from)?.into_inner().files;
     let Some(missed) = missed(at, &files, now) else {
         return Ok(());
     };
-    let since = i64::try_from(missed.kept_at).ok();
-    let since = since.and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
+    let archived_at = i64::try_from(missed.kept_at).ok();
+    let archived_at = archived_at.and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
     Err(AgentError::Server {
         action: "back up the standby",
         message: format!(
@@ -43,19 +46,19 @@ pub async fn refuse(connection: &Connection, source: &SourceRef, at: Segment, no
              backup would be mistaken for the current state. Fix replication (see the standby's log) and let it \
              catch up, or back up another server of the cluster with --agent NAME",
             missed.name,
-            since.map_or_else(String::new, |since| format!(" at {since:.0}"))
+            archived_at.map_or_else(String::new, |archived_at| format!(" at {archived_at:.0}"))
         ),
         kind: ErrorKind::Conflict,
     })
 }
 
-/// The first segment behind `at` that was archived long ago.
+/// The first segment after `at` that was archived more than `BEHIND_MAX` ago.
 fn missed(at: Segment, files: &[JournalFile], now: u64) -> Option<&JournalFile> {
-    let long_ago = now.saturating_sub(u64::try_from(BEHIND_MAX.as_millis()).unwrap_or(u64::MAX));
+    let cutoff = now.saturating_sub(u64::try_from(BEHIND_MAX.as_millis()).unwrap_or(u64::MAX));
     files.iter().find(|file| {
-        // A later timeline may begin with segments that this one had.
+        // Compare segment numbers, because a later timeline may begin with segments that the standby already has.
         let segment = Segment::parse(&file.name, at.size());
-        segment.is_ok_and(|segment| segment.number() > at.number()) && file.kept_at < long_ago
+        segment.is_ok_and(|segment| segment.number() > at.number()) && file.kept_at < cutoff
     })
 }
 
@@ -82,7 +85,7 @@ mod tests {
     fn a_standby_lacks_what_was_archived_long_ago_behind_its_segment() {
         let next = "000000020000000000000011";
         assert_eq!(missed_of(&[(next, 100)]).as_deref(), Some(next));
-        // Its cluster went on along another timeline.
+        // The cluster continued on another timeline.
         let other = "000000030000000000000012";
         let switched = [("000000030000000000000010", 100), (other, 99)];
         assert_eq!(missed_of(&switched).as_deref(), Some(other));

@@ -36,27 +36,28 @@ use transfer::{Transfer, superseded};
 
 /// How often the server's settings and the slot are checked while streaming synchronously.
 const SYNCHRONOUS_POLL: Duration = Duration::from_secs(5);
-/// The same while streaming asynchronously.
+/// How often the server's settings and the slot are checked while streaming asynchronously.
 const POLL: Duration = Duration::from_secs(15);
 /// How often a standby or a restored copy is checked for becoming the primary.
 const STANDBY_POLL: Duration = Duration::from_secs(3);
-/// How often a server that is down is tried. Synchronous commits wait for the agent as soon as it starts.
+/// How often a server that is down is retried. Synchronous commits wait for the agent as soon as the server starts.
 const DOWN_POLL: Duration = Duration::from_secs(1);
 /// How long one run waits for a server that is down.
 const DOWN_MAX: Duration = Duration::from_secs(60);
-/// Exists while the server may have the slot. Once it has, the file names the cluster and the timeline.
+/// The name of a file that exists while the server may have the slot. Once the slot is created, the file names the
+/// cluster and the timeline.
 const MARKER: &str = "slot";
 const MARKER_MAX: usize = 64;
 
 /// Streams the WAL of one source.
 pub(crate) struct WalFollower {
-    /// The section of `agent.toml`.
+    /// The name of the cluster's section in `agent.toml`.
     cluster: String,
     is_synchronous: bool,
     memory: Mutex<Memory>,
 }
 
-/// What lasts from one run to the next.
+/// The follower's state that persists from one run to the next.
 #[derive(Default)]
 struct Memory {
     /// The last report, so that it does not disappear between runs.
@@ -68,7 +69,7 @@ struct Memory {
     is_refused: bool,
 }
 
-/// Published while a synchronous follower runs: how it reaches its server.
+/// The connection settings of a synchronous follower, published to jobs while it runs.
 struct SynchronousFollower(Config);
 
 /// One run of the follower.
@@ -80,7 +81,7 @@ struct Run<'a> {
 }
 
 impl WalFollower {
-    /// The follower of a source, unless it is not streamed.
+    /// Returns the follower of a source, or `None` if the source is not streamed.
     pub fn of(spec: &PostgresSpec) -> Option<Self> {
         (!spec.streaming.is_empty()).then(|| Self {
             cluster: spec.cluster.clone(),
@@ -117,7 +118,7 @@ impl WalFollower {
         }
     }
 
-    /// Drops the slot. It fails for as long as commits would wait for the agent, so that this is reported.
+    /// Drops the slot. Keeps failing while commits would still wait for the agent, so that this is reported.
     pub async fn remove(&self, context: &FollowerContext) -> Result<()> {
         let run = match self.prepare(context) {
             Err(_) if !context.dir.join(MARKER).exists() => return Ok(()),
@@ -131,14 +132,14 @@ impl WalFollower {
         drop_slot(&run.settings, &run.slot).await?;
         let view = ServerView::by_any_connection(&run.settings, &run.slot).await?;
         match leftovers(&view, &run.slot).first() {
-            Some(left) => Err(AgentError::Invalid(summary(left))),
+            Some(leftover) => Err(AgentError::Invalid(summary(leftover))),
             None => Ok(()),
         }
     }
 
     fn prepare<'a>(&'a self, context: &'a FollowerContext) -> Result<Run<'a>> {
-        let own = &context.state.membership.name;
-        let section = cluster_of(&context.config, own, &context.source, &self.cluster)?;
+        let this_agent = &context.state.membership.name;
+        let section = cluster_of(&context.config, this_agent, &context.source, &self.cluster)?;
         Ok(Run {
             follower: self,
             context,
@@ -149,9 +150,10 @@ impl WalFollower {
 }
 
 impl Run<'_> {
-    /// Only a primary is streamed. A former primary loses its slot, which would retain WAL forever.
+    /// Waits until the server is a primary, because only a primary is streamed. A former primary loses its slot, which
+    /// would retain WAL forever.
     async fn wait_for_primary(&self) -> Result<ServerView> {
-        let mut seen = Instant::now();
+        let mut last_reached = Instant::now();
         loop {
             match ServerView::by_any_connection(&self.settings, &self.slot).await {
                 Ok(view) if view.is_standby => {
@@ -161,14 +163,14 @@ impl Run<'_> {
                     self.note(Concerns::default(), 0);
                     self.context
                         .report(|report| report.state = FollowerState::Standby);
-                    seen = Instant::now();
+                    last_reached = Instant::now();
                     sleep(STANDBY_POLL).await;
                 }
                 // Streaming a trial restore would make its timeline the journal's, and supersede the original.
                 Ok(view) if view.is_restored => {
                     self.assess(&view);
                     self.context.report(|report| report.state = FollowerState::Failed);
-                    seen = Instant::now();
+                    last_reached = Instant::now();
                     sleep(STANDBY_POLL).await;
                 }
                 Ok(view) => {
@@ -177,7 +179,7 @@ impl Run<'_> {
                         .report(|report| report.state = FollowerState::Starting);
                     return Ok(view);
                 }
-                Err(error) if error.kind().is_transient() && seen.elapsed() < DOWN_MAX => {
+                Err(error) if error.kind().is_transient() && last_reached.elapsed() < DOWN_MAX => {
                     self.context.report(|report| {
                         report.state = FollowerState::Failed;
                         report.problems = vec![error.to_string()];
@@ -202,7 +204,7 @@ impl Run<'_> {
         self.drop_slot().await
     }
 
-    /// Reports on the slot and the settings. It does not depend on the controllers.
+    /// Periodically reports on the slot and the server's settings. It does not depend on the controllers.
     async fn monitor(&self) -> Infallible {
         let is_synchronous = self.follower.is_synchronous;
         loop {
@@ -234,29 +236,31 @@ impl Run<'_> {
         );
     }
 
+    /// Logs new concerns, saves them for later runs and updates the report.
     fn note(&self, found: Concerns, retained: u64) {
         {
-            let mut memory = self.follower.memory.lock();
+            let mut state = self.follower.memory.lock();
             // Sizes change with every poll, so only new findings are logged.
-            if found.warnings.len() > memory.warnings.len() || found.problems.len() > memory.problems.len() {
+            if found.warnings.len() > state.warnings.len() || found.problems.len() > state.problems.len() {
                 for finding in found.problems.iter().chain(&found.warnings) {
                     tracing::warn!(source = %self.context.source, "{}", summary(finding));
                 }
             }
-            memory.warnings = found.warnings.iter().map(summary).collect();
-            memory.problems = found.problems.iter().map(summary).collect();
-            memory.retained = retained;
+            state.warnings = found.warnings.iter().map(summary).collect();
+            state.problems = found.problems.iter().map(summary).collect();
+            state.retained = retained;
         }
         self.publish();
     }
 
+    /// Copies the saved concerns into the follower's report.
     fn publish(&self) {
-        let (memory, now) = (self.follower.memory.lock(), self.context.now());
-        let fork = memory.fork.as_ref().and_then(|fork| fork.warning(now));
+        let (state, now) = (self.follower.memory.lock(), self.context.now());
+        let fork = state.fork.as_ref().and_then(|fork| fork.warning(now));
         self.context.report(|report| {
-            report.warnings = fork.into_iter().chain(memory.warnings.iter().cloned()).collect();
-            report.problems.clone_from(&memory.problems);
-            report.retained_bytes = memory.retained;
+            report.warnings = fork.into_iter().chain(state.warnings.iter().cloned()).collect();
+            report.problems.clone_from(&state.problems);
+            report.retained_bytes = state.retained;
         });
     }
 
@@ -345,7 +349,8 @@ impl Run<'_> {
         let mut is_marked = marker.is_ok_and(|marker| marker == current.as_bytes());
         if !matches!(slot, Slot::Retains(_)) {
             if slot == Slot::Missing && is_marked {
-                // Without a slot, the server may have run with `wal_level = minimal`, which no recovery can pass.
+                // Without a slot, the server may have run with `wal_level = minimal`, and WAL replay cannot pass such a
+                // period.
                 tracing::warn!(source = %self.context.source, "the replication slot was dropped; requesting a backup");
                 self.context.request_backup();
             }
@@ -399,17 +404,19 @@ pub(crate) async fn will_confirm(
     };
     let followed = async {
         let mut connection = Replication::connect(&follower.0, AUXILIARY_NAME).await?;
-        let shown = connection.show("data_directory").await;
+        let reported_dir = connection.show("data_directory").await;
         connection.close().await;
-        let data = locate_data(Path::new(&shown?))?;
+        let data = locate_data(Path::new(&reported_dir?))?;
         check_allowed(&data, &context.config.allow).map(|()| data)
     };
-    followed
-        .await
-        .is_ok_and(|data| data_dir.canonicalize().is_ok_and(|own| own == data))
+    followed.await.is_ok_and(|data| {
+        data_dir
+            .canonicalize()
+            .is_ok_and(|standby_dir| standby_dir == data)
+    })
 }
 
-/// What `check` finds about streaming. `streaming` is the source's setting.
+/// Returns the streaming problems that `check` reports. `streaming` is the source's setting.
 pub(super) async fn check(
     session: &Session,
     settings: &Config,

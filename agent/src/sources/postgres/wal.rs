@@ -1,13 +1,14 @@
-//! The WAL archive: what `archive_command` pushes and `restore_command` fetches.
+//! The WAL archive, which serves PostgreSQL's `archive_command` and `restore_command`.
 //!
-//! A server runs `holdfast-agent wal push` and `wal fetch`. These are small clients of the running agent, over a socket in the
-//! file system (`protocol.rs`). The agent knows who calls by the socket's other end, reads files itself, and says *kept* only
-//! when the controllers hold them: their bytes on disk, their names in the catalog. Files of several names go into one page of
-//! the source's journal; what the server has ready is taken along.
+//! A server runs `holdfast-agent wal push` and `wal fetch`. These are small clients that talk to the running agent over
+//! a Unix socket (`protocol.rs`). The agent identifies the caller from the socket's peer credentials, and reads the
+//! files itself. It reports a file as archived only when the controllers have its bytes on disk and its name in the
+//! catalog. One page of the source's journal can hold several files, so other files that the server has ready are
+//! archived in the same batch.
 //!
-//! Where `agent.toml` allows a spool, a file is *kept* when it is durable there, and goes to the controllers by itself
-//! (`spool.rs`, `archive/spooling.rs`, `archive/drain.rs`). They know of every such spool before that (`tail.rs`), so that nobody
-//! calls a journal complete which is not.
+//! If `agent.toml` allows a spool, a file counts as archived once it is durable in the spool, and is uploaded in the
+//! background (`spool.rs`, `archive/spooling.rs`, `archive/drain.rs`). Every spool is first registered with the
+//! controllers, so that an incomplete journal is never reported as complete.
 
 mod archive;
 mod archives;

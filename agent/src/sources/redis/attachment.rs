@@ -18,34 +18,34 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// Largest record.
+/// Maximum length of a record.
 const READ_LEN: usize = 256 << 10;
-/// Events that may wait for the journal. Beyond that, the server buffers the stream.
+/// Maximum number of events queued for the journal. Beyond that, the server buffers the stream.
 const EVENTS_MAX: usize = 16;
 /// Pause after a short read, so that a busy server does not yield one record per command.
 const READ_PAUSE: Duration = Duration::from_millis(2);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a server may fail to answer while its link stays open.
+/// How long a server may fail to respond while its link stays open.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const SENTINEL_INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest pause between two renewals of a backlog.
+/// Minimum pause between two renewals of the server's backlog.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 /// How often the server's modules are listed.
 const MODULES_INTERVAL: Duration = Duration::from_secs(30);
-/// While the primary is followed instead of a replica, every so many Sentinel queries look for one.
+/// While the primary is followed instead of a replica, one in this many Sentinel queries searches for a replica.
 const REPLICA_SEARCH_PERIOD: u32 = 10;
 
 pub(super) enum Event {
     Bytes(Vec<u8>),
     /// A sample, with the times just before it was taken.
     Sampled(Box<Sample>, UnixMillis, Instant),
-    /// The server has other modules than before, with the problem that restores would have.
+    /// The server's modules have changed. Carries the problem that this causes for restores, if any.
     Modules(Option<String>),
     /// Another server must be selected, for this reason.
     Ended(RedisError),
 }
 
-/// Dropping it stops the threads and closes their connections.
+/// The threads of one attachment. Dropping it stops them and closes their connections.
 pub(super) struct Attachment {
     pub events: mpsc::Receiver<Event>,
     sender: mpsc::Sender<Event>,
@@ -81,7 +81,8 @@ impl Attachment {
         })
     }
 
-    /// Without a link, the server would discard its backlog and its replication ID after `repl-backlog-ttl`.
+    /// Renews the server's backlog periodically. Without a link, the server would discard the backlog and its
+    /// replication ID after `repl-backlog-ttl`.
     pub fn keep_backlog(&self, client: Client, address: Address, id: String) -> Result<(), RedisError> {
         let (mut renewed_at, mut interval) = (Instant::now(), Duration::ZERO);
         self.repeat(move || {

@@ -1,4 +1,5 @@
-//! What the follower of a source shares with its backups, so that they can tell whether a snapshot is a base of its stream.
+//! State that a Redis follower shares with the source's backups, so that they can determine whether a snapshot is a
+//! *base*: a starting point for replaying the stream.
 
 use holdfast_core::{StreamId, StreamPosition};
 use holdfast_redis::{RedisError, ServerVersion, history::History, manifest::Position};
@@ -14,11 +15,11 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Bases {
-    /// It is updated before any byte is appended under a new replication ID.
+    /// The stream's history. It is updated before any byte is appended under a new replication ID.
     history: Mutex<Option<History>>,
     durable: watch::Receiver<Option<StreamPosition>>,
     is_attached: AtomicBool,
-    /// A snapshot was not a base, so the stream may have none.
+    /// Set if the last snapshot was not a base, so that the stream may have none.
     is_wanted: AtomicBool,
 }
 
@@ -50,9 +51,11 @@ impl Bases {
         self.is_wanted.swap(false, Ordering::SeqCst)
     }
 
-    /// Waits until the journal durably contains the position, and returns its stream. Before that, a failover could still discard
-    /// commands that the snapshot contains. The snapshot's `server` selects the program for a replay, so it must know the
-    /// stream's commands.
+    /// Waits until the journal durably contains `position`, and returns its stream. Until then, a failover could still
+    /// discard commands that the snapshot contains.
+    ///
+    /// The snapshot's `server` version selects the program for a replay, so that version must support the stream's
+    /// commands.
     pub fn locate(
         &self,
         position: &Position,
@@ -76,14 +79,14 @@ impl Bases {
     }
 }
 
-/// Blocks until `look` finds something, for at most [`WAIT_MAX`].
+/// Blocks until `poll` returns a value, for at most [`WAIT_MAX`].
 pub(super) fn wait_for<T>(
     cancel: &AtomicBool,
-    mut look: impl FnMut() -> Option<T>,
+    mut poll: impl FnMut() -> Option<T>,
 ) -> Result<Option<T>, RedisError> {
     let started = Instant::now();
     loop {
-        let found = look();
+        let found = poll();
         if found.is_some() || started.elapsed() >= WAIT_MAX {
             return Ok(found);
         }

@@ -41,7 +41,7 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    /// Returns the manifest, and the notes that it does not record.
+    /// Stores every shard. Returns the manifest, and the notes that it does not record.
     pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Manifest, Vec<String>)> {
         let topology = Topology::discover(&self.client)?;
         let is_followed = self.settings.continuous && topology.mode != Mode::Cluster;

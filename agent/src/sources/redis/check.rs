@@ -25,7 +25,7 @@ use std::{
 /// Bytes read to exercise the commands of the method `scan`.
 const SCAN_SAMPLE_LEN: u64 = 64 << 10;
 
-/// `programs` and `modules` describe the temporary server, if restores on this host need one.
+/// Runs the checks. `programs` and `modules` describe the temporary server, if restores on this host need one.
 pub(super) fn run(
     backup: &Backup,
     programs: Option<&[PathBuf]>,

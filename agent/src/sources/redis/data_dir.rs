@@ -21,7 +21,7 @@ use std::{
 
 /// Attempts to open all parts of an AOF between two rewrites.
 const AOF_ATTEMPTS: usize = 5;
-/// Largest AOF manifest.
+/// Maximum size of an AOF manifest.
 const MANIFEST_MAX: u64 = 1 << 20;
 /// `aof_current_size` omits the empty base file that a new server creates.
 const AOF_SIZE_TOLERANCE: u64 = 256;
@@ -67,13 +67,13 @@ impl DataDir {
             dir,
             is_process_visible,
         };
-        // A server works in its data directory. The agent's sandbox may deny this comparison.
+        // The server's working directory is its data directory. The agent's sandbox may deny this comparison.
         if is_process_visible
-            && let (Ok(theirs), Ok(ours)) = (
+            && let (Ok(server_dir), Ok(agent_dir)) = (
                 rustix::fs::stat(process.join("cwd")),
                 rustix::fs::fstat(&this.dir),
             )
-            && (theirs.st_dev, theirs.st_ino) != (ours.st_dev, ours.st_ino)
+            && (server_dir.st_dev, server_dir.st_ino) != (agent_dir.st_dev, agent_dir.st_ino)
         {
             return Err(this.mismatch("the server sees another directory at this path"));
         }

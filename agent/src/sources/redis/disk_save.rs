@@ -1,4 +1,4 @@
-//! Describes what a backup does to a server that writes the RDB to its own disk.
+//! Describes the side effects of a backup on a server that writes the RDB file to its own disk.
 
 use crate::error::AgentError;
 use holdfast_core::HasKind as _;

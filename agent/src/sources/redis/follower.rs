@@ -41,7 +41,7 @@ const RETRY_FACTOR_MAX: u32 = 8;
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(10);
 /// How long a link may deliver nothing although the server is ahead.
 const STALL_MAX: Duration = Duration::from_secs(30);
-/// Samples that wait for the stream to reach their offset. Older ones are too old for a heartbeat.
+/// Maximum number of samples that wait for the stream to reach their offset. Earlier ones are too old for a heartbeat.
 const PENDING_MAX: usize = 4;
 /// Milliseconds added to arrival times, because the estimate of the controllers' clock is slightly late.
 const CLOCK_MARGIN: u64 = 5;
@@ -102,7 +102,7 @@ struct Run<'r> {
     bases: Arc<Bases>,
     /// `None` until the first stream has begun.
     history: Option<History>,
-    /// Has read the stream up to its end.
+    /// The command parser's state at the end of the stream.
     splitter: Splitter,
     /// Nonstandard commands that the server knows under their original names.
     checked: CommandNames,
@@ -143,7 +143,7 @@ struct End {
 }
 
 impl End {
-    /// Why a server cannot continue the stream, if it cannot.
+    /// Returns the reason why `upstream` cannot continue the stream, if there is one.
     fn obstacle(&self, upstream: &Upstream) -> Option<String> {
         let address = upstream.connection.address();
         if self.is_interrupted {
@@ -162,7 +162,7 @@ impl End {
 }
 
 impl Run<'_> {
-    /// Handles the server's failures itself, because reopening the writer would store a page each time.
+    /// Attaches in a loop. Server failures are retried here, because reopening the writer would store a page each time.
     async fn attach_repeatedly(&mut self) -> Result<()> {
         let (mut failures, mut logged) = (0, String::new());
         loop {
@@ -234,7 +234,7 @@ impl Run<'_> {
                     stream: history.stream,
                     offset,
                 };
-                // The request is durable first, so that no stream is left without one.
+                // Make the backup request durable first, so that no stream is left without a base snapshot.
                 self.context.request_backup();
                 if previous.is_some() {
                     self.context.report_gap(Gap {
@@ -257,7 +257,8 @@ impl Run<'_> {
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
         let entered = self.enter(&attached.id, attached.version, attached.restart);
         let history = entered.await?;
-        // Commands from the backlog are stamped late. Restores notice that only from a long distance between heartbeats.
+        // Commands from the backlog get late timestamps. Restores detect this only from a long interval between
+        // heartbeats.
         let now = self.writer.now();
         if attached.server_offset > self.offset && now.saturating_sub(self.time) <= HEARTBEAT_DISTANCE_MAX {
             self.uncertain_until = now.max(self.time) + HEARTBEAT_DISTANCE_MAX;
@@ -390,7 +391,7 @@ impl Run<'_> {
     }
 }
 
-/// What is known about the server of the current attachment.
+/// The observed state of the currently attached server.
 struct Watch {
     address: Address,
     id: String,

@@ -10,7 +10,7 @@ use std::{
 #[derive(Clone)]
 pub(super) struct ModuleCheck {
     programs: Vec<PathBuf>,
-    /// The agent's sandbox permits writes only in its state directory.
+    /// The temporary server's directory. The agent's sandbox permits writes only in its state directory.
     dir: PathBuf,
 }
 
@@ -22,7 +22,8 @@ impl ModuleCheck {
         }
     }
 
-    /// Starts an empty temporary server if the server that reported `info` has modules.
+    /// Returns the problem that the modules in `info` would cause for a restore, if any. If there are modules, this
+    /// starts an empty temporary server.
     pub fn problem(&self, info: &Info, cancel: &Arc<AtomicBool>) -> Option<String> {
         let version = info.version().ok()?;
         holdfast_restore::redis::module_problem(&info.modules(), version, &self.programs, &self.dir, cancel)

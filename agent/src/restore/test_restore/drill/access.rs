@@ -1,7 +1,8 @@
-//! Lets one account reach the files and servers of a drill, through access control lists.
+//! Gives one account access to the files and servers of a drill, through POSIX access control lists (ACLs).
 //!
-//! Only the private directories and the sockets are opened. The restored files keep their own owners and modes, so the account
-//! can do what it could after a real recovery. Servers own some of these directories, so no symbolic link is followed.
+//! Access is granted only to the private directories and the sockets. The restored files keep their own owners and
+//! modes, so the account has the same rights as after a real recovery. Servers own some of these directories, so
+//! symbolic links are never followed.
 
 use super::directory;
 use crate::{
@@ -32,7 +33,7 @@ const GROUP_OWNER: u16 = 4;
 const MASK: u16 = 16;
 const OTHERS: u16 = 32;
 const NO_ID: u32 = u32::MAX;
-/// The longest list that is read: 511 entries.
+/// Maximum size of an ACL that is read: 511 entries.
 const ACL_MAX: usize = 4096;
 const SEARCH: u16 = 1;
 const READ_SEARCH: u16 = 5;
@@ -42,10 +43,10 @@ const SOCKETS: [&str; 2] = [".s.PGSQL.5432", "redis.sock"];
 
 /// Gives a user access to everything that the drill has restored so far. Blocks.
 pub(crate) fn grant(root: &Path, plan: &Name, uid: u32) -> Result<()> {
-    let Some(held) = directory::open(root, plan)? else {
+    let Some(drill) = directory::open(root, plan)? else {
         return Ok(());
     };
-    let granted = subdirectories(&held.dir, "")
+    let granted = subdirectories(&drill.dir, "")
         .and_then(|steps| steps.iter().try_for_each(|step| grant_step(step, uid)));
     granted.map_err(|error| {
         AgentError::NotAllowed(format!(
@@ -103,7 +104,7 @@ fn subdirectories(dir: &OwnedFd, prefix: &str) -> io::Result<Vec<OwnedFd>> {
         .collect())
 }
 
-/// `None` unless the entry has that type.
+/// Opens an entry without following symlinks. Returns `None` unless it has the type `kind`.
 fn open(dir: &OwnedFd, name: &str, kind: FileType) -> Option<OwnedFd> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let entry = fs::openat(dir, name, flags, Mode::empty()).ok()?;
@@ -124,7 +125,7 @@ fn allow(file: &OwnedFd, uid: u32, rights: u16) -> io::Result<()> {
     Ok(fs::setxattr(&path, ACL, &new, XattrFlags::empty())?)
 }
 
-/// The list of a file with this list and mode, after a user has been given more rights.
+/// Returns the ACL that results from granting `rights` to a user, given the file's current ACL and mode.
 fn with_user(old: &[u8], mode: u32, uid: u32, rights: u16) -> Vec<u8> {
     let bits = |shift: u32| u16::try_from((mode >> shift) & 7).unwrap_or_default();
     let mut entries: BTreeMap<(u16, u32), u16> = [(OWNER, 6), (GROUP_OWNER, 3), (MASK, 3), (OTHERS, 0)]

@@ -33,46 +33,46 @@ pub(crate) fn path(root: &Path, plan: &Name) -> PathBuf {
 pub(crate) fn create(root: &Path, plan: &Name) -> Result<PathBuf> {
     let name = format!("{PREFIX}{plan}");
     let path = root.join(&name);
-    let above = open_or_make(root)
+    let parent = open_or_make(root)
         .or_else(|_| open_or_make(root)) // A parallel step may have created it at the same time.
         .map_err(AgentError::io("create", root))?;
-    match make_in(&above, name.as_ref()) {
+    match make_in(&parent, name.as_ref()) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => {
             return Err(AgentError::io("create", &path)(error));
         }
         _ => {}
     }
-    let held = open(root, plan)?.ok_or_else(|| {
+    let opened_dir = open(root, plan)?.ok_or_else(|| {
         AgentError::NotAllowed(format!(
             "{} was not created by a drill; move it away, or set `scratch` in agent.toml to another directory",
             path.display()
         ))
     })?;
     let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mark = openat(&held.dir, MARK, flags, Mode::RUSR | Mode::WUSR)
+    let marker = openat(&opened_dir.dir, MARK, flags, Mode::RUSR | Mode::WUSR)
         .map_err(AgentError::io("create a file in", &path))?;
-    for file in [&mark, &held.dir, &held.above] {
+    for file in [&marker, &opened_dir.dir, &opened_dir.above] {
         rustix::fs::fsync(file).map_err(AgentError::io("sync", &path))?;
     }
     Ok(path)
 }
 
-/// Stops every process that works in the directory or descends from a command of the drill, and removes the
-/// directory, if it exists. Blocks.
+/// Stops every process that runs in the directory or descends from a command of the drill, then removes the directory
+/// if it exists. Blocks.
 pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
-    let Some(held) = open(root, plan)? else {
+    let Some(opened_dir) = open(root, plan)? else {
         return Ok(());
     };
-    let path = root.join(&held.name);
-    let place = place_of(&held.dir).map_err(AgentError::io("resolve", &path))?;
-    scratch_processes::stop_all(&place).map_err(AgentError::io("stop the processes in", &path))?;
-    if held.remove_once(&path).is_ok() {
+    let path = root.join(&opened_dir.name);
+    let real_path = place_of(&opened_dir.dir).map_err(AgentError::io("resolve", &path))?;
+    scratch_processes::stop_all(&real_path).map_err(AgentError::io("stop the processes in", &path))?;
+    if opened_dir.remove_once(&path).is_ok() {
         return Ok(());
     }
     // Restored files may be immutable.
-    for entry in fs::read_dir(held.way()).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(opened_dir.way()).into_iter().flatten().flatten() {
         if let Ok(step) = openat(
-            &held.dir,
+            &opened_dir.dir,
             entry.file_name(),
             AS_DIR | OFlags::NOFOLLOW,
             Mode::empty(),
@@ -80,7 +80,7 @@ pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
             files::unlock(&step);
         }
     }
-    match held.remove(&path) {
+    match opened_dir.remove(&path) {
         // A cancelled restore removes the directory too.
         Err(_) if open(root, plan)?.is_none() => Ok(()),
         removed => removed,
@@ -100,29 +100,29 @@ pub(crate) fn clear(root: &Path) {
     }
 }
 
-/// None if the directory is missing or is not a drill's.
+/// Opens the directory. Returns `None` if it is missing or does not belong to a drill.
 pub(super) fn open(root: &Path, plan: &Name) -> Result<Option<Held>> {
     let name = format!("{PREFIX}{plan}");
-    let opened = rustix::fs::open(root, AS_DIR, Mode::empty()).and_then(|above| {
-        let dir = openat(&above, name.as_str(), AS_DIR | OFlags::NOFOLLOW, Mode::empty())?;
-        Ok((above, dir))
+    let opened = rustix::fs::open(root, AS_DIR, Mode::empty()).and_then(|parent| {
+        let dir = openat(&parent, name.as_str(), AS_DIR | OFlags::NOFOLLOW, Mode::empty())?;
+        Ok((parent, dir))
     });
-    let (above, dir) = match opened {
+    let (parent, dir) = match opened {
         Ok(opened) => opened,
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
         Err(errno) => return Err(AgentError::io("open", &root.join(name))(errno)),
     };
-    let held = Held {
-        above,
+    let opened_dir = Held {
+        above: parent,
         name: name.into(),
         dir,
     };
-    let is_owned =
-        rustix::fs::fstat(&held.dir).is_ok_and(|about| about.st_uid == rustix::process::geteuid().as_raw());
-    // In this order, because a parallel step creates the marker before anything else.
-    let is_empty = fs::read_dir(held.way()).is_ok_and(|mut entries| entries.next().is_none());
-    let is_marked = statat(&held.dir, MARK, AtFlags::SYMLINK_NOFOLLOW).is_ok();
-    Ok((is_owned && (is_empty || is_marked)).then_some(held))
+    let is_owned = rustix::fs::fstat(&opened_dir.dir)
+        .is_ok_and(|stat| stat.st_uid == rustix::process::geteuid().as_raw());
+    // Check for emptiness first, because a parallel step creates the marker before anything else.
+    let is_empty = fs::read_dir(opened_dir.way()).is_ok_and(|mut entries| entries.next().is_none());
+    let is_marked = statat(&opened_dir.dir, MARK, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+    Ok((is_owned && (is_empty || is_marked)).then_some(opened_dir))
 }
 
 #[cfg(test)]

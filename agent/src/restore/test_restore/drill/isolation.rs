@@ -11,7 +11,8 @@ use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_restore::postgres::Network;
 use std::collections::BTreeSet;
 
-/// What lets SQL statements connect to other servers.
+/// Lists the *connectors*: foreign data wrappers, `dblink` and untrusted languages, which let SQL statements connect to
+/// other servers.
 const CONNECTORS: &str = "SELECT fdwname::text FROM pg_foreign_data_wrapper w \
     WHERE EXISTS (SELECT FROM pg_foreign_server s WHERE s.srvfdw = w.oid) \
     UNION SELECT extname::text FROM pg_extension WHERE extname = 'dblink' \
@@ -19,10 +20,10 @@ const CONNECTORS: &str = "SELECT fdwname::text FROM pg_foreign_data_wrapper w \
 /// The connectors that use libpq.
 const LIBPQ_CONNECTORS: [&str; 2] = ["dblink", "postgres_fdw"];
 
-/// Returns a note if the cluster has connectors, or if that is unknown.
+/// Returns a note if the cluster has connectors, or if they cannot be listed.
 ///
 /// # Errors
-/// `NotAllowed` if such a server shares the host's network.
+/// `NotAllowed` if, in either case, the server shares the host's network.
 pub(crate) async fn examine(
     server: &Server<'_>,
     roles: &[String],

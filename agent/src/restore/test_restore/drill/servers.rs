@@ -30,7 +30,7 @@ use holdfast_restore::{
 use serde_json::json;
 use std::{path::Path, sync::Arc};
 
-/// The restorer of a Redis snapshot. It starts a server unless a note explains why not.
+/// Builds the restorer of a Redis snapshot. It starts a server if possible; otherwise the reason is added to `notes`.
 pub(super) async fn redis_restorer(
     context: &JobContext,
     opened: &Opened,
@@ -75,7 +75,8 @@ pub(super) async fn redis_restorer(
     replay::replaying_restorer(context, opened, None, &options).await
 }
 
-/// Loads a dump into a new server, which keeps running. Returns a summary, unless a note explains why it was not loaded.
+/// Loads a dump into a new server, which keeps running, and returns a summary. If the host cannot load it, adds the
+/// reason to `notes` and returns `None`.
 pub(super) async fn load_dump(
     context: &JobContext,
     snapshot: &Snapshot,

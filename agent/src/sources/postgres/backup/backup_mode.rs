@@ -1,4 +1,5 @@
-//! Start and stop of a backup on the server: the versions differ in names and arguments.
+//! Starts and stops backup mode on a PostgreSQL server. The names and arguments of the SQL functions depend on its
+//! version.
 
 use crate::{
     error::Result,
@@ -6,20 +7,21 @@ use crate::{
 };
 use holdfast_postgres::{Lsn, PgVersion};
 
-/// Its WAL is kept from the last checkpoint's redo on, which is at or before where the backup will begin.
+/// Creates a temporary slot that retains WAL from the redo position of the last checkpoint, which is at or before the
+/// start of the backup.
 const RESERVE_WAL: &str =
     "SELECT lsn::text FROM pg_create_physical_replication_slot($1::text::name, true, true)";
 
-/// What the server says at the end. The texts are as it wrote them, in the encoding of the database.
+/// The server's response when a backup stops. The texts are unmodified, in the database's encoding.
 pub(super) struct Stopped {
-    /// All WAL before it belongs to the backup.
+    /// The end of the WAL that belongs to the backup.
     pub stop: Lsn,
     pub label: Vec<u8>,
-    /// Empty without tablespaces.
+    /// Empty if the cluster has no tablespaces.
     pub tablespace_map: Vec<u8>,
 }
 
-/// Makes a slot that lasts as long as the session and keeps the WAL that is needed.
+/// Creates a replication slot that retains the backup's WAL for as long as the session lasts.
 pub(super) async fn reserve_wal(session: &Session, slot: &str) -> Result<()> {
     let action = "create a temporary replication slot to retain WAL during the backup (max_replication_slots must leave \
          one free)";
@@ -27,7 +29,8 @@ pub(super) async fn reserve_wal(session: &Session, slot: &str) -> Result<()> {
     Ok(())
 }
 
-/// Begins; returns where replay will have to begin. Without `fast` that is after the next spread checkpoint.
+/// Starts the backup, and returns the position at which WAL replay must begin. Without `fast`, it waits for the next
+/// spread checkpoint.
 pub(super) async fn start(session: &Session, version: PgVersion, label: &str, fast: bool) -> Result<Lsn> {
     let sql = if version >= PgVersion::V15 {
         "SELECT pg_backup_start($1, $2)::text"
@@ -39,14 +42,14 @@ pub(super) async fn start(session: &Session, version: PgVersion, label: &str, fa
     Ok(start.parse()?)
 }
 
-/// Ends the backup, without waiting for any archive: the snapshot brings its own WAL.
+/// Stops the backup without waiting for WAL to be archived, because the snapshot contains its own WAL.
 pub(super) async fn stop(session: &Session, version: PgVersion) -> Result<Stopped> {
     let call = if version >= PgVersion::V15 {
         "pg_backup_stop(false)"
     } else {
         "pg_stop_backup(false, false)"
     };
-    // As bytes: a conversion to this side's encoding could change them.
+    // Fetch the texts as bytes, because a conversion to the client encoding could change them.
     let sql = format!(
         "SELECT lsn::text, convert_to(labelfile, getdatabaseencoding()), convert_to(spcmapfile, getdatabaseencoding()) FROM {call}"
     );

@@ -1,7 +1,8 @@
-//! Saves the configuration files that a server keeps outside its data directory.
+//! Saves the configuration files that a PostgreSQL server keeps outside its data directory.
 //!
-//! They need no line in `allow`: the server names them, and only regular files that the cluster's owner may read are taken. A file
-//! that cannot be read does not make the snapshot partial, since all data is there; the log and every restore name it.
+//! They need no entry in `allow`, because the server reports their paths and only regular files that the cluster's
+//! owner can read are saved. An unreadable file does not make the snapshot partial, since all data is present. It is
+//! reported in the log and by every restore.
 
 use super::directories::Places;
 use crate::{
@@ -16,11 +17,12 @@ use std::collections::BTreeMap;
 
 const PATHS: &str = "SELECT array_agg(name), array_agg(setting) FROM pg_settings WHERE name = ANY($1)";
 
-/// Contents by name.
+/// File contents by file name.
 pub(super) type Files = BTreeMap<&'static str, Vec<u8>>;
 
-/// The files to stage beside the backup's label; none where the data directory has them all.
-pub(super) async fn save(session: &Session, server: &Server, places: &Places) -> Result<Files> {
+/// Returns the files to stage next to the backup label. There are none if all configuration files are in the data
+/// directory.
+pub(super) async fn save(session: &Session, server: &Server, dirs: &Places) -> Result<Files> {
     let settings: Vec<&str> = ConfigPaths::settings().collect();
     let row = session
         .row(
@@ -37,14 +39,14 @@ pub(super) async fn save(session: &Session, server: &Server, places: &Places) ->
             .zip(values.into_iter().map(Into::into))
             .collect(),
     };
-    let about = rustix::fs::fstat(&places.data_dir).map_err(AgentError::io("inspect", &places.data))?;
-    // No server runs as root, so root's rights are not those of one.
-    if about.st_uid == 0 {
+    let stat = rustix::fs::fstat(&dirs.data_dir).map_err(AgentError::io("inspect", &dirs.data))?;
+    // A server never runs as root, so root's permissions do not show which files the server can read.
+    if stat.st_uid == 0 {
         return Ok(Files::new());
     }
     let owner = RunAs {
-        uid: about.st_uid,
-        gid: about.st_gid,
+        uid: stat.st_uid,
+        gid: stat.st_gid,
     };
     let saved = tokio::task::spawn_blocking(move || SavedConfig::collect(paths, owner)).await;
     let Some(saved) = saved.map_err(|error| AgentError::Internal(error.to_string()))? else {

@@ -1,4 +1,4 @@
-//! `global/pg_control` of a running server, read until it is whole.
+//! Reads `global/pg_control` of a running server, and retries until its checksum matches.
 
 use super::directories::Places;
 use crate::error::{AgentError, Result};
@@ -7,40 +7,40 @@ use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile, PgError};
 use std::{io::Read as _, os::fd::OwnedFd, path::Path, time::Duration};
 
 const PATH: &str = "global/pg_control";
-/// Times that it is read while it does not match its checksum: servers write it in one go and rarely.
+/// Maximum number of reads while the checksum does not match. The server writes the file rarely, and in a single write.
 const TRIES: usize = 20;
-/// Between them.
+/// The pause between reads.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The file of a data directory: its bytes, and what they say.
+/// Returns the raw and the decoded control file of a data directory.
 ///
 /// # Errors
-/// `Io`, or what is wrong with it after some tries.
-pub(super) async fn read(places: &Places) -> Result<(Vec<u8>, ControlFile)> {
-    read_in(&places.data, &places.data_dir).await
+/// `Io`, or the decoding error. A checksum error is returned only after all attempts.
+pub(super) async fn read(dirs: &Places) -> Result<(Vec<u8>, ControlFile)> {
+    read_in(&dirs.data, &dirs.data_dir).await
 }
 
 async fn read_in(data: &Path, dir: &OwnedFd) -> Result<(Vec<u8>, ControlFile)> {
-    let shown = data.join(PATH);
-    let mut tries = TRIES;
+    let display_path = data.join(PATH);
+    let mut attempts_left = TRIES;
     loop {
-        let bytes = read_once(dir, &shown)?;
+        let bytes = read_once(dir, &display_path)?;
         match ControlFile::decode(&bytes) {
             Ok(control) => return Ok((bytes, control)),
-            Err(PgError::ChecksumWrong { .. }) if tries > 1 => {}
+            Err(PgError::ChecksumWrong { .. }) if attempts_left > 1 => {}
             Err(error) => return Err(error.into()),
         }
-        tries -= 1;
+        attempts_left -= 1;
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-fn read_once(data: &OwnedFd, shown: &Path) -> Result<Vec<u8>> {
-    let file = open_file(data, PATH.as_bytes()).map_err(AgentError::io("open", shown))?;
+fn read_once(data: &OwnedFd, display_path: &Path) -> Result<Vec<u8>> {
+    let file = open_file(data, PATH.as_bytes()).map_err(AgentError::io("open", display_path))?;
     let mut bytes = Vec::with_capacity(CONTROL_FILE_LEN + 1);
     file.take(CONTROL_FILE_LEN as u64 + 1)
         .read_to_end(&mut bytes)
-        .map_err(AgentError::io("read", shown))?;
+        .map_err(AgentError::io("read", display_path))?;
     Ok(bytes)
 }
 
@@ -49,18 +49,19 @@ mod tests {
     use super::*;
     use std::{fs, fs::File, path::PathBuf, process::Command};
 
-    /// A data directory with nothing but the control file of a real cluster, and that file.
+    /// Creates a data directory that contains only the control file of a real cluster. Also returns the file's path and
+    /// content.
     fn cluster() -> (tempfile::TempDir, PathBuf, Vec<u8>) {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(PATH);
         fs::create_dir(dir.path().join("global")).unwrap();
-        let made = dir.path().join("made");
-        fs::create_dir(&made).unwrap();
+        let initdb_dir = dir.path().join("made");
+        fs::create_dir(&initdb_dir).unwrap();
         let mut initdb = Command::new("/usr/lib/postgresql/15/bin/initdb");
         if rustix::process::geteuid().is_root() {
-            let mut owned = Command::new("chown");
+            let mut chown = Command::new("chown");
             assert!(
-                owned
+                chown
                     .args(["-R", "postgres:"])
                     .arg(dir.path())
                     .status()
@@ -73,27 +74,27 @@ mod tests {
                 .args(["--reuid=postgres", "--regid=postgres", "--clear-groups"])
                 .arg(program);
         }
-        initdb.arg("--no-sync").arg("-D").arg(&made);
+        initdb.arg("--no-sync").arg("-D").arg(&initdb_dir);
         assert!(initdb.output().unwrap().status.success());
-        let bytes = fs::read(made.join(PATH)).unwrap();
+        let bytes = fs::read(initdb_dir.join(PATH)).unwrap();
         fs::write(&file, &bytes).unwrap();
         (dir, file, bytes)
     }
 
     #[tokio::test]
     async fn a_control_file_that_is_being_written_is_read_again() {
-        let (dir, file, whole) = cluster();
+        let (dir, file, intact) = cluster();
         let open = OwnedFd::from(File::open(dir.path()).unwrap());
-        let mut half = whole.clone();
-        // As when a server has written a new time and not yet the checksum.
-        half[40] ^= 1;
-        fs::write(&file, &half).unwrap();
+        let mut torn = intact.clone();
+        // Simulate a server that has written a new time but not yet the checksum.
+        torn[40] ^= 1;
+        fs::write(&file, &torn).unwrap();
         let error = read_in(dir.path(), &open).await.unwrap_err();
         assert!(error.to_string().contains("checksum"), "{error}");
         let (read, ()) = tokio::join!(read_in(dir.path(), &open), async {
             tokio::time::sleep(PAUSE * 3).await;
-            fs::write(&file, &whole).unwrap();
+            fs::write(&file, &intact).unwrap();
         });
-        assert_eq!(read.unwrap().0, whole);
+        assert_eq!(read.unwrap().0, intact);
     }
 }

@@ -1,4 +1,5 @@
-//! Which directories of a cluster are read, each once its place is known to be allowed on this host.
+//! Selects the directories of a PostgreSQL cluster that a backup reads, after checking that `agent.toml` allows each of
+//! them.
 
 use super::Order;
 use crate::{
@@ -15,29 +16,29 @@ use crate::{
 use holdfast_postgres::{ControlFile, Place};
 use std::{collections::BTreeSet, os::fd::OwnedFd, path::PathBuf, sync::Arc};
 
-/// Directories that are known before the backup begins.
+/// The cluster's directories that are known before the backup starts.
 pub(super) struct Places {
-    /// The data directory, links followed.
+    /// The path of the data directory, with symbolic links resolved.
     pub data: PathBuf,
-    /// The same, open: files are read through it whatever becomes of the path.
+    /// The open data directory. Files are read through it, even if the path is later replaced.
     pub data_dir: OwnedFd,
-    /// `pg_wal`, links followed: on some hosts it is one.
+    /// The path of `pg_wal`, with symbolic links resolved. On some hosts `pg_wal` is a link.
     pub wal: PathBuf,
-    /// The same, open.
+    /// The open `pg_wal` directory.
     pub wal_dir: Arc<OwnedFd>,
 }
 
 impl Places {
-    /// Finds and opens them.
+    /// Locates and opens the directories.
     ///
     /// # Errors
-    /// `NotAllowed`, or `Io` for what is not there.
-    pub fn open(server: &Server, order: &Order) -> Result<Self> {
+    /// `NotAllowed`, or `Io` if a directory does not exist.
+    pub fn open(server: &Server, request: &Order) -> Result<Self> {
         let (data_dir, data) = open_allowed(
             &crate::sources::postgres::server::locate_data(&server.data_directory)?,
-            &order.allow,
+            &request.allow,
         )?;
-        let (wal_dir, wal) = open_allowed(&data.join("pg_wal"), &order.allow)?;
+        let (wal_dir, wal) = open_allowed(&data.join("pg_wal"), &request.allow)?;
         Ok(Self {
             data,
             data_dir,
@@ -47,17 +48,17 @@ impl Places {
     }
 }
 
-/// Refuses tablespaces that lie where nothing may be read.
-pub(super) fn check_tablespaces(tablespaces: &[Tablespace], order: &Order) -> Result<()> {
+/// Fails if a tablespace is outside the allowed directories.
+pub(super) fn check_tablespaces(tablespaces: &[Tablespace], request: &Order) -> Result<()> {
     tablespaces
         .iter()
-        .try_for_each(|tablespace| open_allowed(&tablespace.location, &order.allow).map(drop))
+        .try_for_each(|tablespace| open_allowed(&tablespace.location, &request.allow).map(drop))
 }
 
-/// The data directory and the tablespaces, as they change under the reader.
+/// Selects the data directory and the tablespaces, whose files change while they are read.
 pub(super) fn of_data(
-    order: &Order,
-    places: &Places,
+    request: &Order,
+    dirs: &Places,
     control: &ControlFile,
     watch: &Arc<PageWatch>,
     tablespaces: &[Tablespace],
@@ -74,35 +75,36 @@ pub(super) fn of_data(
     };
     let data = Root::of(
         "/postgresql/data",
-        &places.data_dir,
-        &places.data,
+        &dirs.data_dir,
+        &dirs.data,
         rules(Place::DataDirectory, "data"),
     )?;
     let mut roots = vec![data];
     for tablespace in tablespaces {
         let name = format!("tablespaces/{}", tablespace.oid);
-        let (dir, place) = open_allowed(&tablespace.location, &order.allow)?;
+        let (dir, place) = open_allowed(&tablespace.location, &request.allow)?;
         let rules = rules(Place::Tablespace, &name);
         roots.push(Root::of(&format!("/postgresql/{name}"), &dir, &place, rules)?);
     }
-    Ok(Selection::of_roots(roots, &own(order)))
+    Ok(Selection::of_roots(roots, &own(request)))
 }
 
-/// These files of `pg_wal`, and what is staged.
+/// Selects the files that are read after the backup has stopped: the `wal` files of `pg_wal`, and the staged files.
 pub(super) fn of_end(
-    order: &Order,
-    places: &Places,
+    request: &Order,
+    dirs: &Places,
     wal: BTreeSet<Vec<u8>>,
     staging: &Staging,
 ) -> Result<Selection> {
     let staged = staging.names()?;
     let roots = vec![
-        Root::of("/postgresql/wal", &places.wal_dir, &places.wal, Rules::Only(wal))?,
+        Root::of("/postgresql/wal", &dirs.wal_dir, &dirs.wal, Rules::Only(wal))?,
         Root::at("/postgresql/backup", staging.path(), Rules::Only(staged))?,
     ];
-    Ok(Selection::of_roots(roots, &own(order)))
+    Ok(Selection::of_roots(roots, &own(request)))
 }
 
-fn own(order: &Order) -> [PathBuf; 1] {
-    [order.state_dir.clone()]
+/// The agent's own directories, which are never backed up.
+fn own(request: &Order) -> [PathBuf; 1] {
+    [request.state_dir.clone()]
 }

@@ -1,61 +1,61 @@
-//! `backup.json` of a snapshot: what it is a backup of, for restores and for people.
+//! The `backup.json` file of a PostgreSQL snapshot, which describes the backup for restores and for users.
 
 use crate::selection::postgres::pages::DamagedPage;
 use holdfast_postgres::{Lsn, SystemId, TimelineId};
 use serde::Serialize;
 
-/// Version of the format.
+/// The format version for the backup of a primary.
 const VERSION: u32 = 1;
-/// The same of a standby's backup. Its last WAL segment is whole up to the backup's end only: who does not know that would
-/// take it for the archived one, and miss what follows.
+/// The format version for the backup of a standby. Its last WAL segment is valid only up to the end of the backup. A
+/// reader that does not know this would mistake it for the archived segment and miss the WAL that follows.
 const OF_STANDBY: u32 = 2;
 
-/// The version that says whether the backup is a standby's.
+/// Returns the format version, which shows whether the backup was taken from a standby.
 pub(super) const fn version(is_standby: bool) -> u32 {
     if is_standby { OF_STANDBY } else { VERSION }
 }
 
-/// The file's content.
+/// The content of `backup.json`.
 #[derive(Debug, Serialize)]
 pub struct Manifest {
-    /// Version of this format: 2 for backups of standbys.
+    /// The format version: 1, or 2 for the backup of a standby.
     pub holdfast_postgres_backup: u32,
-    /// The cluster.
+    /// The cluster's system identifier.
     pub system_id: SystemId,
-    /// Major version of the server.
+    /// The server's major version.
     pub version: u32,
-    /// All of it, for people.
+    /// The server's full version, for display.
     pub server_version: String,
-    /// Bytes of a WAL segment.
+    /// The size of a WAL segment in bytes.
     pub wal_segment_size: u32,
     /// Whether pages carry checksums.
     pub data_checksums: bool,
     /// The timeline.
     pub timeline: TimelineId,
-    /// Where replay begins.
+    /// The position at which WAL replay begins.
     pub start_lsn: Lsn,
-    /// Up to where it must come.
+    /// The position that WAL replay must reach.
     pub stop_lsn: Lsn,
-    /// When it was begun, in milliseconds since 1970.
+    /// When the backup started, in milliseconds since 1970.
     pub started_at_ms: u64,
     /// Tablespaces outside the data directory.
     pub tablespaces: Vec<ManifestTablespace>,
-    /// Damaged pages, the first of them.
+    /// The first damaged pages. The list is capped.
     pub damaged: Vec<DamagedPage>,
-    /// How many there are.
+    /// The total number of damaged pages.
     pub damaged_count: u64,
-    /// How many files and directories are missing: what could not be read, and links to parts of the cluster that were
-    /// moved elsewhere. Backups of before do not say it.
+    /// The number of files and directories that are missing from the backup: unreadable paths, and links to parts of
+    /// the cluster that were moved elsewhere. Older backups lack this field.
     pub unreadable_count: u64,
 }
 
 /// A tablespace, whose content is the tree `/postgresql/tablespaces/OID`.
 #[derive(Debug, Serialize)]
 pub struct ManifestTablespace {
-    /// Its object identifier.
+    /// The tablespace's object identifier.
     pub oid: u32,
-    /// Its name.
+    /// The tablespace's name.
     pub name: String,
-    /// Where it was.
+    /// The tablespace's directory at the time of the backup.
     pub location: String,
 }

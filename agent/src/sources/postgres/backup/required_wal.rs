@@ -1,4 +1,5 @@
-//! The WAL that makes a backup consistent: each segment is there, whole and of this cluster.
+//! Finds the WAL that makes a backup consistent, and checks that each segment exists, is complete and belongs to the
+//! cluster.
 
 use super::standby;
 use crate::error::{AgentError, Result};
@@ -13,40 +14,40 @@ pub(super) struct Needed {
     pub size: SegmentSize,
     pub timeline: TimelineId,
     pub from: Lsn,
-    /// Behind the last byte.
+    /// The position after the last byte.
     pub to: Lsn,
-    /// Of a standby: what else may have become of a segment.
+    /// Whether the server is a standby, where a segment can be missing for other reasons.
     pub is_standby: bool,
 }
 
 impl Needed {
-    /// Names of the files in `pg_wal` that hold it, once each was looked at.
+    /// Checks the required files in `pg_wal` and returns their names.
     ///
     /// # Errors
-    /// When one is missing, cannot be read or is another than its name says.
-    pub fn find(&self, wal: &OwnedFd, shown: &Path) -> Result<BTreeSet<Vec<u8>>> {
+    /// If a segment is missing or unreadable, or its content does not match its name.
+    pub fn find(&self, wal_dir: &OwnedFd, display_path: &Path) -> Result<BTreeSet<Vec<u8>>> {
         let mut names = BTreeSet::new();
         for segment in self.size.segments_between(self.timeline, self.from, self.to) {
             let name = segment.to_string();
-            self.check(wal, segment, &shown.join(&name))?;
+            self.check(wal_dir, segment, &display_path.join(&name))?;
             names.insert(name.into_bytes());
         }
         if self.timeline != TimelineId::FIRST {
             let history = WalFile::History(self.timeline).to_string();
-            match open_file(wal, history.as_bytes()) {
+            match open_file(wal_dir, history.as_bytes()) {
                 Ok(_) => {
                     names.insert(history.into_bytes());
                 }
-                // Recovery to the end of the backup does without.
+                // WAL replay up to the end of the backup does not need the history file.
                 Err(error) => tracing::warn!(%error, history, "the timeline history file is not in pg_wal"),
             }
         }
         Ok(names)
     }
 
-    fn check(&self, wal: &OwnedFd, segment: Segment, shown: &Path) -> Result<()> {
+    fn check(&self, wal_dir: &OwnedFd, segment: Segment, display_path: &Path) -> Result<()> {
         let name = segment.to_string();
-        let file = match open_file(wal, name.as_bytes()) {
+        let file = match open_file(wal_dir, name.as_bytes()) {
             Ok(file) => file,
             Err(error) if error.kind() == ErrorKind::NotFound && self.is_standby => {
                 return Err(AgentError::Invalid(standby::wal_gone(&name)));
@@ -57,12 +58,12 @@ impl Needed {
                      on the server (or set it to -1), and ensure that nothing else removes files from pg_wal"
                 )));
             }
-            Err(error) => return Err(AgentError::io("open", shown)(error)),
+            Err(error) => return Err(AgentError::io("open", display_path)(error)),
         };
         let mut head = [0; WAL_HEADER_LEN];
-        let read = rustix::io::pread(&file, &mut head, 0).map_err(AgentError::io("read", shown))?;
+        let read = rustix::io::pread(&file, &mut head, 0).map_err(AgentError::io("read", display_path))?;
         let len = rustix::fs::fstat(&file)
-            .map_err(AgentError::io("inspect", shown))?
+            .map_err(AgentError::io("inspect", display_path))?
             .st_size;
         let header = WalHeader::decode(head.get(..read).unwrap_or_default())?;
         Ok(header.check(segment, len.cast_unsigned(), &self.cluster)?)

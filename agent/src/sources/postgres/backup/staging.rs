@@ -1,4 +1,5 @@
-//! A private directory for what a server says during a backup, until it is in the snapshot.
+//! A private directory for the files that the server returns during a backup, such as the backup label, until they are
+//! in the snapshot.
 
 use crate::error::{AgentError, Result};
 use holdfast_net::durable;
@@ -13,10 +14,11 @@ use std::{
 };
 
 const DIR: &str = "staging";
-/// In memory, where the state takes nothing: its disk may be full when a backup of hours comes to its end.
+/// The fallback in memory if the state directory cannot be written. Its disk may be full when a backup that took hours
+/// ends.
 const MEMORY: &str = "/dev/shm";
 
-/// A directory that nobody else enters, below the agent's state or in memory; it goes with the value.
+/// A private directory below the agent's state directory or in memory. It is removed on drop.
 #[derive(Debug)]
 pub struct Staging {
     path: PathBuf,
@@ -24,7 +26,7 @@ pub struct Staging {
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        // What is left behind goes when the agent starts next.
+        // Anything left behind is removed when the agent next starts.
         if let Err(error) = fs::remove_dir_all(&self.path) {
             tracing::warn!(%error, path = %self.path.display(), "cannot remove staged files");
         }
@@ -32,16 +34,16 @@ impl Drop for Staging {
 }
 
 impl Staging {
-    /// A new one of that name, which holds these files.
+    /// Creates a staging directory called `name` that contains `files`.
     ///
     /// # Errors
-    /// When it cannot be made, neither here nor there.
-    pub fn of(state: &Path, name: &str, files: &[(&str, &[u8])]) -> Result<Self> {
-        let dir = state.join(DIR);
-        let made = durable::create_private_dir(&dir).map_err(AgentError::from);
-        let in_state = made.and_then(|()| Self::fill(dir.join(name), files));
+    /// If it can be created neither in the state directory nor in memory.
+    pub fn of(state_dir: &Path, name: &str, files: &[(&str, &[u8])]) -> Result<Self> {
+        let dir = state_dir.join(DIR);
+        let created = durable::create_private_dir(&dir).map_err(AgentError::from);
+        let in_state = created.and_then(|()| Self::fill(dir.join(name), files));
         in_state.or_else(|error| {
-            let in_memory = Path::new(MEMORY).join(format!("{}{name}", prefix(state)?));
+            let in_memory = Path::new(MEMORY).join(format!("{}{name}", prefix(state_dir)?));
             tracing::warn!(%error, path = %in_memory.display(), "staging files in memory");
             Self::fill(in_memory, files)
         })
@@ -49,7 +51,7 @@ impl Staging {
 
     fn fill(path: PathBuf, files: &[(&str, &[u8])]) -> Result<Self> {
         remove(&path)?;
-        // Not one that somebody else has put there.
+        // Creating fails if the directory exists, so one that another user has put there is never used.
         fs::DirBuilder::new()
             .mode(0o700)
             .create(&path)
@@ -61,18 +63,18 @@ impl Staging {
         Ok(staging)
     }
 
-    /// Removes what earlier processes of the agent with that state left behind.
+    /// Removes the staging directories that earlier agent processes with this state directory left behind.
     ///
     /// # Errors
-    /// When it cannot be removed.
-    pub fn clear(state: &Path) -> Result<()> {
-        remove(&state.join(DIR))?;
-        let (prefix, owner) = (prefix(state)?, rustix::process::geteuid().as_raw());
+    /// If a directory cannot be removed.
+    pub fn clear(state_dir: &Path) -> Result<()> {
+        remove(&state_dir.join(DIR))?;
+        let (prefix, owner) = (prefix(state_dir)?, rustix::process::geteuid().as_raw());
         for entry in fs::read_dir(MEMORY).into_iter().flatten().flatten() {
             let is_ours = entry.file_name().as_bytes().starts_with(prefix.as_bytes())
                 && entry
                     .metadata()
-                    .is_ok_and(|about| about.is_dir() && about.uid() == owner);
+                    .is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == owner);
             if is_ours {
                 remove(&entry.path())?;
             }
@@ -80,16 +82,16 @@ impl Staging {
         Ok(())
     }
 
-    /// The directory.
+    /// The directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What was put there.
+    /// Returns the names of the staged files.
     ///
     /// # Errors
-    /// When it cannot be listed.
+    /// If the directory cannot be listed.
     pub(super) fn names(&self) -> Result<BTreeSet<Vec<u8>>> {
         let entries = fs::read_dir(&self.path).map_err(AgentError::io("list", &self.path))?;
         let names = entries.map(|entry| entry.map(|entry| entry.file_name().into_vec()));
@@ -99,10 +101,11 @@ impl Staging {
     }
 }
 
-/// How names in memory begin that belong to a state, of which only one agent is the owner.
-fn prefix(state: &Path) -> Result<String> {
-    let about = fs::metadata(state).map_err(AgentError::io("inspect", state))?;
-    Ok(format!("holdfast-{:x}-{:x}-", about.dev(), about.ino()))
+/// Returns the name prefix of the in-memory directories for a state directory. Only one agent owns each state
+/// directory.
+fn prefix(state_dir: &Path) -> Result<String> {
+    let metadata = fs::metadata(state_dir).map_err(AgentError::io("inspect", state_dir))?;
+    Ok(format!("holdfast-{:x}-{:x}-", metadata.dev(), metadata.ino()))
 }
 
 fn remove(path: &Path) -> Result<()> {

@@ -1,11 +1,15 @@
-//! What is different about a backup of a standby.
+//! The parts of a physical backup that are specific to a standby.
 //!
-//! The server writes no record where such a backup ends. Recovery takes `pg_control` at its word instead: the files are
-//! consistent where it says that replay must come at least. A standby raises that position before it writes a page that is
-//! newer, so `pg_control` must be read after all pages. WAL is switched by primaries only: the segment of the end comes as it
-//! is in `pg_wal`, whole up to there and followed by whatever was there before. Where the
-//! backup begins needs no waiting: a standby begins it at a checkpoint that it has replayed. Sources: the documentation, "Making a
-//! Base Backup Using the Low Level API", and what servers do with such backups (`agent/tests/postgres/standby.rs`).
+//! A standby writes no WAL record at the end of a backup. PostgreSQL recovery relies on `pg_control` instead: the files
+//! are consistent once replay reaches its minimum recovery position. A standby raises that position before it writes a
+//! newer page, so `pg_control` must be read after all pages.
+//!
+//! Only a primary switches WAL segments. The last segment is therefore copied as it is in `pg_wal`: valid up to the end
+//! of the backup, and followed by stale data. Starting the backup needs no wait, because a standby starts it at a
+//! checkpoint that it has already replayed.
+//!
+//! Sources: "Making a Base Backup Using the Low Level API" in the PostgreSQL documentation, and tests of how servers
+//! handle such backups (`agent/tests/postgres/standby.rs`).
 
 use crate::{
     error::{AgentError, Result},
@@ -15,32 +19,35 @@ use holdfast_core::ErrorKind;
 use holdfast_postgres::{ControlFile, DbState, Lsn, Segment, SegmentSize, TimelineId};
 use std::time::Duration;
 
-/// How often a standby is asked whether it still is one: what is read after its promotion is read in vain.
+/// How often the server is checked for a promotion, after which any further reading is wasted.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 const ACTION: &str = "back up the standby";
-/// A standby that gets no WAL and has seen nothing of its cluster for so long is doubtful: few clusters are idle as long.
+/// A standby that receives no WAL and has seen no activity for this long is probably stale, because few clusters are
+/// idle for that long.
 const SILENT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// What `check` and backups report about a standby without a WAL receiver.
 pub(crate) const NOT_RECEIVING: &str =
     "the server is a standby that receives no WAL from a primary, so it may lack recent commits";
 
-/// Whether another server sends WAL, and what is replayed.
+/// Queries whether another server is sending WAL, and the replay position.
 const POSITION: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), pg_last_wal_replay_lsn()::text, \
     greatest(timeline_id, min_recovery_end_timeline), current_setting('wal_segment_size') \
     FROM pg_control_checkpoint(), pg_control_recovery()";
-/// The last that was seen of the cluster: a transaction, or a checkpoint where none ended since the standby's start.
+/// Queries the last activity that the standby has seen: a transaction, or a checkpoint if no transaction has ended
+/// since the standby started.
 const LAST_SEEN: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), \
     extract(epoch FROM clock_timestamp() - seen)::int8, to_char(seen AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI') \
     FROM (SELECT greatest(pg_last_xact_replay_timestamp(), checkpoint_time) AS seen FROM pg_control_checkpoint()) AS last";
 
-/// Refuses a server that was a standby when the backup began, and is none any more.
+/// Fails if a server that was a standby when the backup began has been promoted.
 pub(super) async fn check(session: &Session) -> Result<()> {
     let row = session.row(ACTION, "SELECT pg_is_in_recovery()", &[]).await?;
     if column(&row, 0)? { Ok(()) } else { Err(promoted()) }
 }
 
-/// The segment that a standby replays, if no other server sends it WAL: it may live on an archive, or have lost its primary.
+/// Returns the segment that a standby is replaying, if no other server sends it WAL. Such a standby either replays from
+/// an archive or has lost its primary.
 pub(crate) async fn alone_at(session: &Session) -> Result<Option<Segment>> {
     let row = session.row(ACTION, POSITION, &[]).await?;
     let (Some(lsn), false) = (column::<Option<&str>>(&row, 1)?, column(&row, 0)?) else {
@@ -54,24 +61,24 @@ pub(crate) async fn alone_at(session: &Session) -> Result<Option<Segment>> {
     Ok(timeline.map(|timeline| size.segment_at(timeline, lsn)))
 }
 
-/// What to say of a standby that may have been left behind. The archive shows for sure whether it was, where there is one.
+/// Returns a warning if the standby may be stale. If there is an archive, it shows that with certainty.
 pub(super) async fn doubt(session: &Session) -> Result<Option<String>> {
     let row = session.row(ACTION, LAST_SEEN, &[]).await?;
     Ok(doubt_of(column(&row, 0)?, column(&row, 1)?, column(&row, 2)?))
 }
 
-/// `age` of what was seen last, in seconds: below zero where the clocks of two servers differ.
-fn doubt_of(is_fed: bool, age: i64, seen: &str) -> Option<String> {
-    let is_silent = u64::try_from(age).is_ok_and(|age| age > SILENT_MAX.as_secs());
-    (is_silent && !is_fed).then(|| {
+/// `age` is the time since the last activity in seconds. It is negative if the clocks of the two servers differ.
+fn doubt_of(is_receiving: bool, age: i64, last_activity: &str) -> Option<String> {
+    let is_inactive = u64::try_from(age).is_ok_and(|age| age > SILENT_MAX.as_secs());
+    (is_inactive && !is_receiving).then(|| {
         format!(
-            "the standby is not replicating, and its latest data is from {seen} UTC: the backup is out of date \
+            "the standby is not replicating, and its latest data is from {last_activity} UTC: the backup is out of date \
              unless nothing was written since. Check the standby's log to see why it receives no WAL"
         )
     })
 }
 
-/// Returns when it is none any more, or cannot be asked.
+/// Waits until the server is no longer a standby or cannot be queried, and returns the error.
 pub(super) async fn ended(session: &Session) -> AgentError {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -81,7 +88,7 @@ pub(super) async fn ended(session: &Session) -> AgentError {
     }
 }
 
-/// Where the backup ends, by the `pg_control` that was read last of all files.
+/// Returns the end position of the backup from `pg_control`, which was read after all other files.
 pub(super) fn end_of(control: &ControlFile, timeline: TimelineId, start: Lsn) -> Result<Lsn> {
     let bounds = &control.recovery;
     if control.state != DbState::InArchiveRecovery {
@@ -102,7 +109,7 @@ pub(super) fn end_of(control: &ControlFile, timeline: TimelineId, start: Lsn) ->
     Ok(bounds.min_lsn)
 }
 
-/// What to say when a segment of its WAL is gone.
+/// Returns the message for a WAL segment that the backup needs but that has been removed.
 pub(super) fn wal_gone(name: &str) -> String {
     format!(
         "WAL segment {name}, which the backup needs, has been removed. If the server was promoted during the \
@@ -138,11 +145,11 @@ mod tests {
         TimelineId::new(number).unwrap()
     }
 
-    /// As a standby has it that has come to 0/4000000.
+    /// Returns the control file of a standby that has replayed up to 0/4000000.
     fn control() -> ControlFile {
         let mut bytes =
             include_bytes!("../../../../../common/sources/postgres/tests/golden/pg_control-15.bin").to_vec();
-        // As servers write it; what follows the content is zeros.
+        // Pad the file with zeros, as the server does.
         bytes.resize(holdfast_postgres::CONTROL_FILE_LEN, 0);
         let mut control = ControlFile::decode(&bytes).unwrap();
         control.state = DbState::InArchiveRecovery;
@@ -156,11 +163,11 @@ mod tests {
     #[test]
     fn a_standby_that_hears_of_nothing_for_long_is_in_doubt() {
         let week = 7 * 24 * 60 * 60;
-        let doubt = doubt_of(false, week, "2026-12-10 03:00").unwrap();
-        assert!(doubt.contains("from 2026-12-10 03:00 UTC"), "{doubt}");
-        // Its primary is idle; it was cut off just now; clocks differ.
-        for (is_fed, age) in [(true, week), (false, 60), (false, -5)] {
-            assert_eq!(doubt_of(is_fed, age, ""), None);
+        let warning = doubt_of(false, week, "2026-12-10 03:00").unwrap();
+        assert!(warning.contains("from 2026-12-10 03:00 UTC"), "{warning}");
+        // No warning if the primary is idle, the standby was only just disconnected, or the clocks differ.
+        for (is_receiving, age) in [(true, week), (false, 60), (false, -5)] {
+            assert_eq!(doubt_of(is_receiving, age, ""), None);
         }
     }
 
@@ -186,12 +193,12 @@ mod tests {
             (|control| control.recovery.min_lsn = START, "not replayed"),
             (|control| control.recovery.backup_start = START, "not replayed"),
         ];
-        for (change, why) in changes {
+        for (change, expected) in changes {
             let mut control = control();
             change(&mut control);
             let error = end_of(&control, TimelineId::FIRST, START).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Conflict);
-            assert!(error.to_string().contains(why), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
         }
     }
 }

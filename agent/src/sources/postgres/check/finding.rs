@@ -1,12 +1,12 @@
-//! One result of `check`.
+//! The type in which `check` reports a problem of a PostgreSQL server.
 
-/// Something that is wrong.
+/// A problem and its fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// What it concerns: a setting, a path, a right.
+    /// The subject of the problem: a setting, a path or a privilege.
     pub what: String,
-    /// Why that is wrong.
+    /// A description of the problem.
     pub why: String,
-    /// What to type, and where.
+    /// The commands that fix the problem, and where to run them.
     pub fix: String,
 }

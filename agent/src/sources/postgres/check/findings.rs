@@ -1,4 +1,5 @@
-//! What is wrong with a server and its host, each with the line that mends it. Pure.
+//! Derives the problems of a PostgreSQL server and its host from collected facts, each with the command or setting that
+//! fixes it. It does no I/O.
 
 use crate::sources::postgres::check::finding::Finding;
 use holdfast_core::count_of;
@@ -7,63 +8,64 @@ use std::{
     time::Duration,
 };
 
-/// WAL that waits to be archived beyond this many files is named: the archiver does not keep up, or fails.
+/// More WAL files than this waiting to be archived are reported, because the archiver is lagging or failing.
 const READY_MAX: usize = 64;
-/// Transactions that lie on this host alone for longer than this are named; it is the bound that users state for it.
+/// Transactions that exist only on this host for longer than this are reported. It is the bound that users specify for
+/// that.
 const ARCHIVE_AGE_MAX: Duration = Duration::from_secs(15 * 60);
-/// Free space below this share of the file system of the WAL, in percent, is named.
+/// Free space on the WAL file system is reported if it is below this percentage.
 const FREE_MIN_PERCENT: u64 = 10;
-/// So many more replication slots are advised: a backup needs one, and slots cost next to nothing.
+/// How many additional replication slots are recommended. A backup needs one, and slots cost almost nothing.
 const SLOTS_MORE: i64 = 10;
-/// Where `wal push` looks for the agent unless told.
+/// The socket that `wal push` uses by default.
 const DEFAULT_SOCKET: &str = "/run/holdfast/agent.sock";
 
-/// Room where the WAL lies, in bytes.
+/// The space on the WAL file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WalSpace {
-    /// What is free.
+    /// The free space.
     pub free: u64,
-    /// What there is.
+    /// The total size.
     pub all: u64,
 }
 
-/// What an `archive_command` hands to whom.
+/// The arguments of an `archive_command` that runs `wal push`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pushes {
     source: Option<String>,
     socket: PathBuf,
 }
 
-/// What was asked of a server and its host.
+/// The facts that were collected about a server and its host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
-    /// As the source is called on this agent.
+    /// The source's name on this agent.
     pub source: String,
-    /// As the cluster is called in the agent's configuration.
+    /// The cluster's name in `agent.toml`.
     pub name: String,
     /// The agent's socket, if it has one.
     pub socket: Option<PathBuf>,
-    /// This program.
+    /// The path of this program.
     pub program: PathBuf,
-    /// Where the cluster is.
+    /// The cluster's data directory.
     pub data_directory: PathBuf,
-    /// It replays another server's WAL.
+    /// Whether the server replays another server's WAL.
     pub is_standby: bool,
-    /// The agent streams its WAL, so `archive_command` is optional.
+    /// Whether the agent streams the server's WAL, which makes `archive_command` optional.
     pub is_streamed: bool,
     /// `archive_mode`.
     pub archive_mode: String,
-    /// What `archive_command` does, if it is one of ours.
+    /// The parsed `archive_command`, if it runs `wal push`.
     pub pushes: Option<Pushes>,
-    /// The program that `archive_command` calls exists, as far as that can be seen.
+    /// Whether the program that `archive_command` calls exists. True if that cannot be determined.
     pub program_is_there: bool,
-    /// The socket that `archive_command` names is the agent's.
+    /// Whether the socket in `archive_command` is the agent's.
     pub socket_is_ours: bool,
-    /// `archive_library`; empty where there is none.
+    /// `archive_library`; empty if there is none.
     pub archive_library: String,
-    /// `archive_timeout`; zero for never.
+    /// `archive_timeout`; zero if it is disabled.
     pub archive_timeout: Duration,
-    /// `recovery_target_timeline` is `latest`; a restore leaves it otherwise.
+    /// Whether `recovery_target_timeline` is `latest`. A restore sets it to another value.
     pub follows_failovers: bool,
     /// `data_checksums`.
     pub data_checksums: bool,
@@ -73,31 +75,31 @@ pub struct Facts {
     pub fsync: bool,
     /// `max_replication_slots`.
     pub slots_max: i64,
-    /// Replication slots that there are.
+    /// The number of existing replication slots.
     pub slots_used: i64,
-    /// The archiver failed last.
+    /// Whether the archiver's last attempt failed.
     pub archiver_fails: bool,
-    /// Which file it failed on.
+    /// The last file that the archiver failed to archive.
     pub last_failed: Option<String>,
-    /// Files that wait to be archived.
+    /// The number of files that wait to be archived.
     pub ready: usize,
-    /// How long the first of them has waited.
+    /// How long the oldest of those files has waited.
     pub oldest_ready: Duration,
-    /// Room where the WAL lies.
+    /// The space on the WAL file system.
     pub wal_space: Option<WalSpace>,
-    /// Whom the server runs as, if the configuration lets another one push.
+    /// The user that the server runs as, if `agent.toml` allows only another user to push WAL.
     pub server_user: Option<String>,
-    /// Paths that the configuration allows.
+    /// The paths that `agent.toml` allows.
     pub allow: Vec<PathBuf>,
-    /// Paths of the cluster that it does not allow.
+    /// The cluster's paths that `agent.toml` does not allow.
     pub not_allowed: Vec<PathBuf>,
-    /// Paths of the cluster that the agent cannot list, and why.
+    /// The cluster's paths that the agent cannot list, each with the error.
     pub unreadable: Vec<(PathBuf, String)>,
-    /// Links in the place of parts of the cluster.
+    /// The symbolic links that replace parts of the cluster.
     pub moved: Vec<PathBuf>,
 }
 
-/// Findings so far.
+/// The findings collected so far.
 #[derive(Default)]
 struct Found(Vec<Finding>);
 
@@ -111,7 +113,7 @@ impl Found {
     }
 }
 
-/// What is wrong.
+/// Returns the problems that the facts show.
 #[must_use]
 pub fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = Found::default();
@@ -120,15 +122,15 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     if !facts.is_streamed || (facts.archive_mode != "off" && facts.pushes.is_some()) {
         archiving(facts, &mut found);
     }
-    if let Some(WalSpace { free, all }) = facts.wal_space
-        && free.saturating_mul(100) < all.saturating_mul(FREE_MIN_PERCENT)
+    if let Some(WalSpace { free, all: total }) = facts.wal_space
+        && free.saturating_mul(100) < total.saturating_mul(FREE_MIN_PERCENT)
     {
         found.add(
             "pg_wal",
             format!(
                 "only {} MiB of {} MiB are free on the WAL file system; the server stops when it is full",
                 free >> 20,
-                all >> 20
+                total >> 20
             ),
             format!(
                 "free space there, or move {} to a larger file system",
@@ -139,10 +141,10 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     found.0
 }
 
-/// Whether the agent may and can read the cluster.
+/// Checks that the agent is allowed and able to read the cluster.
 fn reading(facts: &Facts, found: &mut Found) {
     if !facts.not_allowed.is_empty() {
-        let shown: Vec<String> = facts
+        let paths: Vec<String> = facts
             .not_allowed
             .iter()
             .map(|path| path.display().to_string())
@@ -151,7 +153,7 @@ fn reading(facts: &Facts, found: &mut Found) {
         let all = all.map(|path| toml::Value::String(path.display().to_string()));
         found.add(
             "allow",
-            format!("agent.toml does not allow the agent to read {}", shown.join(", ")),
+            format!("agent.toml does not allow the agent to read {}", paths.join(", ")),
             format!(
                 "replace the `allow` line in agent.toml (before the first section) with this line, and restart \
                  the agent:\n\
@@ -160,10 +162,10 @@ fn reading(facts: &Facts, found: &mut Found) {
             ),
         );
     }
-    for (path, why) in &facts.unreadable {
+    for (path, error) in &facts.unreadable {
         found.add(
             &path.display().to_string(),
-            format!("the agent cannot read it: {why}"),
+            format!("the agent cannot read it: {error}"),
             format!(
                 "check that it exists, and run the agent as its owner or as root (`User=` in the agent's unit); {}",
                 crate::sources::postgres::server::CONTAINER_ADVICE
@@ -220,8 +222,11 @@ fn settings(facts: &Facts, found: &mut Found) {
 
 fn archiving(facts: &Facts, found: &mut Found) {
     let Some(socket) = &facts.socket else {
-        // Where the server looks for it already, if it does.
-        let socket = facts.pushes.as_ref().map(|pushes| pushes.socket.as_path());
+        // Recommend the socket that `archive_command` already uses, if there is one.
+        let socket = facts
+            .pushes
+            .as_ref()
+            .map(|push_command| push_command.socket.as_path());
         let socket = socket.unwrap_or(Path::new(DEFAULT_SOCKET));
         found.add(
             "socket",
@@ -265,17 +270,17 @@ fn archiving(facts: &Facts, found: &mut Found) {
             "ALTER SYSTEM SET archive_library = '';\nSELECT pg_reload_conf();",
         );
     } else if let Some(why) = wrong_command(facts) {
-        let set = line.replace('\'', "''");
+        let escaped = line.replace('\'', "''");
         found.add(
             "archive_command",
             why,
-            format!("ALTER SYSTEM SET archive_command = '{set}';\nSELECT pg_reload_conf();"),
+            format!("ALTER SYSTEM SET archive_command = '{escaped}';\nSELECT pg_reload_conf();"),
         );
     }
     progress(facts, &line, found);
 }
 
-/// Whether the archiver works, and keeps up.
+/// Checks that the archiver works and keeps up.
 fn progress(facts: &Facts, line: &str, found: &mut Found) {
     if !facts.is_standby
         && !facts.is_streamed
@@ -302,7 +307,7 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
     }
     if facts.archiver_fails {
         let file = facts.last_failed.as_deref().unwrap_or("its last file");
-        let by_hand = facts.last_failed.as_ref().map_or_else(String::new, |file| {
+        let manual_push = facts.last_failed.as_ref().map_or_else(String::new, |file| {
             let data = word(&facts.data_directory.display().to_string());
             let push = line.replace("%p", &format!("pg_wal/{file}")).replace("%%", "%");
             format!(
@@ -312,8 +317,8 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
         found.add(
             "archiver",
             format!("the server could not archive {file}; see the server log"),
-            // Told to read its settings again, an archiver tries at once instead of within a minute.
-            format!("after fixing the cause, retry immediately with:\nSELECT pg_reload_conf();{by_hand}"),
+            // After a configuration reload, the archiver retries immediately instead of within a minute.
+            format!("after fixing the cause, retry immediately with:\nSELECT pg_reload_conf();{manual_push}"),
         );
     } else if facts.ready > READY_MAX || facts.oldest_ready > ARCHIVE_AGE_MAX {
         found.add(
@@ -329,7 +334,7 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
     }
 }
 
-/// What the server must call.
+/// Returns the `archive_command` that the server should use.
 fn push_line(facts: &Facts, socket: &Path) -> String {
     let socket = socket.display().to_string();
     let arguments = ["wal", "push", "--source", &facts.source, "--socket", &socket];
@@ -339,15 +344,17 @@ fn push_line(facts: &Facts, socket: &Path) -> String {
     )
 }
 
+/// Quotes `text` as one shell word.
 fn word(text: &str) -> String {
     holdfast_postgres::command_word(text).map_or_else(|_| text.to_owned(), |word| word.replace("%%", "%"))
 }
 
+/// Returns the reason why `archive_command` does not reach this agent, if there is one.
 fn wrong_command(facts: &Facts) -> Option<&'static str> {
     let is_source = facts
         .pushes
         .as_ref()
-        .is_some_and(|pushes| pushes.source.as_ref() == Some(&facts.source));
+        .is_some_and(|push_command| push_command.source.as_ref() == Some(&facts.source));
     if !is_source {
         Some("it does not send WAL to this agent for this source")
     } else if !facts.program_is_there {
@@ -360,7 +367,7 @@ fn wrong_command(facts: &Facts) -> Option<&'static str> {
 }
 
 impl Pushes {
-    /// Of a command of ours; none for any other.
+    /// Parses an `archive_command`. Returns `None` unless it runs `wal push`.
     #[must_use]
     pub fn of(command: &str) -> Option<Self> {
         let words: Vec<&str> = command.split_whitespace().collect();
@@ -372,26 +379,26 @@ impl Pushes {
     }
 }
 
-/// The socket that a command of ours names.
+/// Returns the socket that a `wal push` command uses.
 pub(super) fn socket_of(command: &str) -> Option<PathBuf> {
-    Pushes::of(command).map(|pushes| pushes.socket)
+    Pushes::of(command).map(|push_command| push_command.socket)
 }
 
-/// The program that a command calls, if that can be told.
+/// Returns the program that a command calls, if it is given as an absolute path.
 pub(super) fn program_of(command: &str) -> Option<PathBuf> {
     let first = unquoted(command.split_whitespace().next()?);
     first.starts_with('/').then(|| first.into())
 }
 
-/// The value of an option, as `--name value` or `--name=value`.
+/// Returns the value of an option that is written as `--name value` or `--name=value`.
 fn option<'w>(words: &[&'w str], name: &str) -> Option<&'w str> {
-    let apart = words.windows(2).find(|pair| pair[0] == name).map(|pair| pair[1]);
+    let separate = words.windows(2).find(|pair| pair[0] == name).map(|pair| pair[1]);
     let joined = || {
         words
             .iter()
             .find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
     };
-    apart.or_else(joined).map(unquoted)
+    separate.or_else(joined).map(unquoted)
 }
 
 fn unquoted(word: &str) -> &str {
@@ -446,7 +453,7 @@ mod tests {
     fn each_thing_that_is_wrong_is_found_alone() {
         assert!(whats(&fit()).is_empty());
         type Spoil = fn(&mut Facts);
-        let spoils: [(&str, Spoil); 20] = [
+        let cases: [(&str, Spoil); 20] = [
             ("socket", |f| f.socket = None),
             ("user", |f| f.server_user = Some("pg".into())),
             ("archive_mode", |f| f.archive_mode = "off".into()),
@@ -476,17 +483,20 @@ mod tests {
                 f.unreadable = vec![("/srv/ts".into(), "denied".into())];
             }),
         ];
-        for (what, spoil) in spoils {
+        for (subject, break_setting) in cases {
             let mut facts = fit();
-            spoil(&mut facts);
-            assert_eq!(whats(&facts), [what]);
+            break_setting(&mut facts);
+            assert_eq!(whats(&facts), [subject]);
         }
         let standby = Facts {
             is_standby: true,
             archive_timeout: Duration::ZERO,
             ..fit()
         };
-        assert!(whats(&standby).is_empty(), "its primary ends segments");
+        assert!(
+            whats(&standby).is_empty(),
+            "archive_timeout has no effect on a standby"
+        );
     }
 
     #[test]
@@ -530,8 +540,8 @@ mod tests {
             ..fit()
         };
         let fix = &findings(&facts)[0].fix;
-        let by_hand = "cd '/srv/pg data' && /usr/bin/holdfast-agent wal push --source main --socket /run/h.sock \
+        let manual_push = "cd '/srv/pg data' && /usr/bin/holdfast-agent wal push --source main --socket /run/h.sock \
                        pg_wal/000000010000000000000007";
-        assert_eq!(fix.lines().last(), Some(by_hand));
+        assert_eq!(fix.lines().last(), Some(manual_push));
     }
 }

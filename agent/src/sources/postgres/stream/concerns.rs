@@ -1,4 +1,5 @@
-//! What `status` and `check` report about a streamed server, each with its fix. Pure.
+//! The problems and warnings that `status` and `check` report about a streamed server, each with its fix. It does no
+//! I/O.
 
 use super::slot::{ServerView, Slot};
 use crate::sources::postgres::check::finding::Finding;
@@ -24,7 +25,7 @@ pub(super) struct Concerns {
     pub problems: Vec<Finding>,
 }
 
-/// What needs attention while a source is streamed.
+/// Returns the conditions that need attention while a source is streamed.
 pub(super) fn concerns(view: &ServerView, slot: &str, is_synchronous: bool) -> Concerns {
     let mut found = Concerns::default();
     if view.is_restored {
@@ -56,25 +57,28 @@ pub(super) fn is_filling_disk(view: &ServerView) -> bool {
             .is_some_and(|free| view.retained / RELEASE_FACTOR > free)
 }
 
-/// Settings that only `check` mentions.
+/// Returns findings about settings that only `check` reports.
 pub(super) fn advice(view: &ServerView) -> Vec<Finding> {
     let mut found = Vec::new();
-    let room = view.free.map(|free| free.saturating_add(view.retained));
-    let why = match (view.slot_limit, room) {
+    let capacity = view.free.map(|free| free.saturating_add(view.retained));
+    let why = match (view.slot_limit, capacity) {
         (None, _) => Some("it is unlimited".to_owned()),
-        (Some(limit), Some(room)) if limit > room => {
-            Some(format!("it exceeds the {} available for WAL", format_size(room)))
-        }
+        (Some(limit), Some(capacity)) if limit > capacity => Some(format!(
+            "it exceeds the {} available for WAL",
+            format_size(capacity)
+        )),
         _ => None,
     };
     if let Some(why) = why {
-        let half = room.map_or(DEFAULT_LIMIT_MIB, |room| (room >> 21).clamp(1, i32::MAX as u64));
+        let half_mib = capacity.map_or(DEFAULT_LIMIT_MIB, |capacity| {
+            (capacity >> 21).clamp(1, i32::MAX as u64)
+        });
         found.push(finding(
             "max_slot_wal_keep_size",
             format!(
                 "{why}: if streaming stops, the slot retains WAL until the disk is full and the server stops"
             ),
-            set("max_slot_wal_keep_size", &format!("{half}MB")),
+            set("max_slot_wal_keep_size", &format!("{half_mib}MB")),
         ));
     }
     if view.has_idle_archiver {
@@ -87,7 +91,7 @@ pub(super) fn advice(view: &ServerView) -> Vec<Finding> {
     found
 }
 
-/// What streaming has left behind on a server that is no longer streamed.
+/// Returns the slot and settings that streaming has left behind on a server that is no longer streamed.
 pub(super) fn leftovers(view: &ServerView, slot: &str) -> Vec<Finding> {
     let mut found = Vec::new();
     if view.slot != Slot::Missing {
@@ -110,7 +114,7 @@ pub(super) fn leftovers(view: &ServerView, slot: &str) -> Vec<Finding> {
     found
 }
 
-/// A finding on one line.
+/// Formats a finding as one line.
 pub(super) fn summary(finding: &Finding) -> String {
     let Finding { what, why, fix } = finding;
     format!("{what}: {why}. Fix: {}", fix.replace('\n', " "))
@@ -196,6 +200,7 @@ fn synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
     }
 }
 
+/// Returns the SQL that changes a setting and reloads the configuration.
 fn set(name: &str, value: &str) -> String {
     let value = value.replace('\'', "''");
     format!("ALTER SYSTEM SET {name} = '{value}';\nSELECT pg_reload_conf();")

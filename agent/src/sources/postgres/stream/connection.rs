@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_postgres::{Config, config::Host, error::SqlState};
 
-/// The longest wait for the login, a command's result, or a write.
+/// Timeout for the login, a command's result, or a write.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Free buffer space before a read: a server sends 128 KiB of WAL at a time.
 const READ_LEN: usize = 256 << 10;
@@ -176,7 +176,7 @@ impl Replication {
     pub async fn close(&mut self) {
         let mut out = BytesMut::new();
         frontend::terminate(&mut out);
-        // A server that does not read notices the closed socket instead.
+        // If the server is not reading, it notices the closed socket instead.
         let _ = tokio::time::timeout(Duration::ZERO, self.send(&out)).await;
         self.socket = Box::new(tokio::io::empty());
     }
@@ -201,7 +201,7 @@ impl Replication {
         Ok(self.command_unless(command, None).await?.unwrap_or_default())
     }
 
-    /// As [`Self::command`], but the `expected` error gives `None`.
+    /// Like [`Self::command`], but returns `None` if the server reports the `expected` error.
     async fn command_unless(&mut self, command: &str, expected: Option<&SqlState>) -> Result<Option<Row>> {
         in_time(async {
             self.query(command).await?;
@@ -209,7 +209,7 @@ impl Replication {
             loop {
                 let message = match self.receive().await {
                     Ok(message) => message,
-                    // A fatal error closes the connection, and explains why.
+                    // A fatal error closes the connection. Prefer that error, which gives the reason.
                     Err(error) => return result.and(Err(error)),
                 };
                 match ServerMessage::parse(&message)? {
@@ -245,7 +245,7 @@ fn text(row: &Row, index: usize) -> Option<String> {
     Some(String::from_utf8_lossy(row.get(index)?.as_ref()?).into_owned())
 }
 
-/// The settings name one server on this host; the agent does not use TLS for it.
+/// Opens a socket to the configured server. The server is on this host, so the agent does not use TLS.
 async fn socket(settings: &Config) -> io::Result<Box<dyn Socket>> {
     let port = settings.get_ports().first().copied().unwrap_or(DEFAULT_PORT);
     let socket = match (settings.get_hostaddrs().first(), settings.get_hosts().first()) {
@@ -266,7 +266,7 @@ async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     result.unwrap_or_else(|_| Err(failure(ErrorKind::Timeout, "the server did not respond in time")))
 }
 
-/// An error that the server reported. A missing WAL file is `NotFound`.
+/// Converts an error that the server reported. A missing WAL file is `NotFound`.
 pub(super) fn refusal(code: &str, text: String) -> AgentError {
     let (code, text) = (SqlState::from_code(code), format!("replication failed: {text}"));
     let is_missing = code == SqlState::UNDEFINED_FILE;

@@ -11,10 +11,10 @@ const FILE_MAX: usize = 4096;
 /// How long the warning is shown; the same as for a gap.
 const SHOWN_MS: u64 = 24 * 3600 * 1000;
 
-/// The last fork that left stored WAL behind.
+/// The most recent timeline fork that abandoned WAL which was already stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Fork {
-    /// When the agent found it.
+    /// When the agent detected the fork.
     pub at: UnixMillis,
     pub text: String,
 }
@@ -30,7 +30,7 @@ impl Fork {
         Ok(durable::write(&dir.join(FILE), &bytes, durable::PRIVATE_FILE)?)
     }
 
-    /// The warning, while it is recent.
+    /// Returns the warning, unless it has expired.
     pub fn warning(&self, now: UnixMillis) -> Option<String> {
         (now.saturating_sub(self.at) < SHOWN_MS).then(|| self.text.clone())
     }

@@ -26,9 +26,10 @@ use tokio::{
 const TICK: Duration = Duration::from_secs(1);
 /// The agent disconnects when storage makes no progress for this long, because a server that shuts down waits for it.
 const STALL: Duration = Duration::from_secs(10);
-/// The longest silence of a server that is asked for a reply every second.
+/// Maximum time without a message from the server, which is asked for a reply every second.
 const SILENCE: Duration = Duration::from_secs(60);
-/// The shortest interval of replies without progress. A server that shuts down asks again as soon as it has one.
+/// Minimum interval between replies that report no progress. A server that is shutting down requests another reply as
+/// soon as it receives one.
 const REPLY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The journal's end inside a segment. The server's WAL must match before anything is stored or confirmed.
@@ -39,12 +40,12 @@ pub(super) struct Overlap {
     pub digest: Option<[u8; 32]>,
 }
 
-/// What lasts from one connection to the next.
+/// Streaming state that is carried over from one connection to the next.
 pub(super) struct Progress {
     pub overlap: Option<Overlap>,
-    /// Everything before it is durable.
+    /// All WAL before this position is durable.
     pub confirmed: Lsn,
-    /// Where the slot stood at the start. Confirming less would move it back.
+    /// The slot's position when streaming started. Confirming an earlier position would move the slot back.
     pub slot_start: Lsn,
     /// The end of the server's WAL, as last reported.
     pub server_end: Lsn,
@@ -81,9 +82,9 @@ pub(super) struct Receiver<'a> {
 impl Receiver<'_> {
     /// Streams until the connection should be replaced.
     pub async fn run(mut self) -> Result<Ended> {
-        let ended = self.receive().await;
+        let reason = self.receive().await;
         self.connection.close().await;
-        ended
+        reason
     }
 
     async fn receive(&mut self) -> Result<Ended> {
@@ -91,26 +92,26 @@ impl Receiver<'_> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let writer = self.writer;
         let mut failed = pin!(writer.failed());
-        let (mut heard, mut stored) = (Instant::now(), Instant::now());
+        let (mut last_message, mut last_progress) = (Instant::now(), Instant::now());
         let mut has_started = false;
         loop {
             tokio::select! {
                 biased;
                 error = &mut failed => return Err(error),
                 Ok(()) = self.durable.changed() => {
-                    stored = Instant::now();
+                    last_progress = Instant::now();
                     if self.note_durable() {
                         self.reply(false).await?;
                     }
                 }
                 _ = ticks.tick() => {
                     if *self.durable.borrow() >= writer.position() {
-                        stored = Instant::now();
+                        last_progress = Instant::now();
                     }
-                    if stored.elapsed() > STALL {
+                    if last_progress.elapsed() > STALL {
                         return Err(stalled());
                     }
-                    if heard.elapsed() > SILENCE {
+                    if last_message.elapsed() > SILENCE {
                         return Err(failure(ErrorKind::Timeout, "the server stopped responding"));
                     }
                     if has_started {
@@ -121,12 +122,12 @@ impl Receiver<'_> {
                 message = self.connection.receive() => {
                     let message = message?;
                     let was_confirmed = self.progress.confirmed;
-                    if let Some(ended) = self.handle(ServerMessage::parse(&message)?).await? {
-                        return Ok(ended);
+                    if let Some(reason) = self.handle(ServerMessage::parse(&message)?).await? {
+                        return Ok(reason);
                     }
-                    heard = Instant::now();
+                    last_message = Instant::now();
                     if self.progress.confirmed > was_confirmed {
-                        stored = heard;
+                        last_progress = last_message;
                     }
                     if !std::mem::replace(&mut has_started, true) {
                         // The keepalive that follows gives an idle server its first heartbeat.
@@ -188,11 +189,11 @@ impl Receiver<'_> {
     async fn store(&mut self, mut bytes: &[u8], sent_at: UnixMillis) -> Result<Option<Ended>> {
         while !bytes.is_empty() {
             let start = self.file.end();
-            let known = self
+            let overlap_len = self
                 .progress
                 .overlap
                 .map(|overlap| overlap.end.0.saturating_sub(start.0));
-            let len = self.file.missing().min(known.unwrap_or(u64::MAX));
+            let len = self.file.missing().min(overlap_len.unwrap_or(u64::MAX));
             let (piece, rest) = bytes.split_at(bytes.len().min(APPEND_MAX).min(len as usize));
             bytes = rest;
             self.file.push(piece);
@@ -208,25 +209,25 @@ impl Receiver<'_> {
             }
             self.file.write().await?;
             if self.file.missing() == 0
-                && let Some(ended) = self.archive().await?
+                && let Some(reason) = self.archive().await?
             {
-                return Ok(Some(ended));
+                return Ok(Some(reason));
             }
         }
         Ok(None)
     }
 
-    /// Once the journal's end has been received again, checks that both have the same WAL.
+    /// Once the WAL up to the journal's end has been received again, checks that it matches the journal.
     async fn compare(&mut self, overlap: Overlap) -> Result<()> {
         if self.file.end() < overlap.end {
             return Ok(());
         }
         if overlap.digest.is_some_and(|digest| digest != self.file.digest()) {
-            let what = format!(
+            let detail = format!(
                 "the server's WAL in {} differs from the journal",
                 self.file.segment()
             );
-            return Err(diverged(&self.context.source, &what));
+            return Err(diverged(&self.context.source, &detail));
         }
         self.progress.overlap = None;
         self.note_durable();
@@ -291,7 +292,7 @@ impl Receiver<'_> {
         tokio::time::timeout(STALL, switch).await.map_err(|_| stalled())?
     }
 
-    /// Takes over what the controllers have acknowledged, and returns whether that is progress.
+    /// Advances the confirmed position to the one that the controllers have acknowledged. Returns whether it advanced.
     fn note_durable(&mut self) -> bool {
         let durable = *self.durable.borrow();
         // The journal's end counts only once the server has sent the same bytes again.
@@ -349,11 +350,11 @@ impl Receiver<'_> {
 }
 
 /// The error for a server whose history differs from the journal's.
-pub(super) fn diverged(source: &SourceRef, what: &str) -> AgentError {
+pub(super) fn diverged(source: &SourceRef, detail: &str) -> AgentError {
     failure(
         ErrorKind::Conflict,
         format!(
-            "{what}. The server was rolled back or cloned. If it is the correct server, stop any others and run \
+            "{detail}. The server was rolled back or cloned. If it is the correct server, stop any others and run \
              `holdfastctl journal reset {source}`"
         ),
     )

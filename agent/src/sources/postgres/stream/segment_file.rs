@@ -56,7 +56,7 @@ impl SegmentFile {
         Lsn(self.segment.start().0 + self.written + self.buffer.len() as u64)
     }
 
-    /// Bytes that the segment still lacks.
+    /// The number of bytes still needed to complete the segment.
     pub fn missing(&self) -> u64 {
         u64::from(self.segment.size().bytes()) - self.written - self.buffer.len() as u64
     }
@@ -95,7 +95,7 @@ impl SegmentFile {
         let (file, original) = (Arc::clone(&self.file), wal_dir.join(self.segment.to_string()));
         let path = self.path.clone();
         blocking(
-            move || match fs::metadata(original).and_then(|about| about.modified()) {
+            move || match fs::metadata(original).and_then(|metadata| metadata.modified()) {
                 Ok(time) => file
                     .set_modified(time)
                     .map_err(AgentError::io("set the time of", &path)),

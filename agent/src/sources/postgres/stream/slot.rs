@@ -1,7 +1,7 @@
-//! The replication slot of a source, and the server's state as far as it concerns streaming.
+//! The replication slot of a source, and the server state that matters for streaming.
 //!
-//! Commits that wait for the agent can occupy every SQL connection, and they keep their locks. Whatever streaming depends on
-//! therefore also works over a replication connection, which has its own limit.
+//! Commits that wait for the agent can occupy every SQL connection, and they keep their locks. Every operation that
+//! streaming depends on therefore also works over a replication connection, which has its own connection limit.
 
 use super::connection::{Replication, unavailable};
 use crate::{
@@ -21,18 +21,18 @@ use tokio_postgres::{Config, Row};
 
 /// PostgreSQL's limit for slot and application names.
 const NAME_MAX: usize = 63;
-/// Hexadecimal digits that keep the names of different sources apart.
+/// Length of the hexadecimal suffix that keeps the slot names of different sources distinct.
 const HASH_LEN: usize = 8;
-/// The longest wait for a query, including the login.
+/// Timeout for a query, including the login.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The same if a replication connection can be used instead.
+/// Timeout for a query when a replication connection is available as a fallback.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first version with `READ_REPLICATION_SLOT`, as in `server_version_num`.
 const READ_SLOT_SINCE: u32 = 150_000;
 /// A slot's state file starts with this number, and has `restart_lsn` at this offset.
 const STATE_MAGIC: u32 = 0x0105_1CA1;
 const STATE_RESTART_LSN: usize = 96;
-/// Not matched by the agent's entry in `synchronous_standby_names`.
+/// The `application_name` of auxiliary connections. It does not match the agent's entry in `synchronous_standby_names`.
 pub(super) const AUXILIARY_NAME: &str = "holdfast";
 const ACTION: &str = "query the PostgreSQL server's replication state";
 
@@ -53,13 +53,13 @@ pub(super) fn slot_name(source: &SourceRef) -> String {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Slot {
     Missing,
-    /// The server has removed WAL that it needed.
+    /// The server has removed WAL that the slot needed.
     Invalid,
-    /// It retains the WAL from this position on.
+    /// The slot retains the WAL from this position on.
     Retains(Lsn),
 }
 
-/// What a server reports.
+/// The replication state and settings that a server reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServerView {
     pub is_standby: bool,
@@ -74,13 +74,13 @@ pub(super) struct ServerView {
     pub free: Option<u64>,
     pub standby_names: StandbyNames,
     pub synchronous_commit: String,
-    /// Roles and databases whose `synchronous_commit` does not wait for standbys.
+    /// The number of roles and databases whose `synchronous_commit` does not wait for standbys.
     pub unsynchronised: u64,
-    /// Of the slot's connection. It is visible only with `pg_read_all_stats`.
+    /// The `sync_state` of the slot's connection. It is visible only with `pg_read_all_stats`.
     pub sync_state: Option<String>,
     /// `archive_mode` is on, but there is neither a command nor a library.
     pub has_idle_archiver: bool,
-    /// It was restored, and nobody has returned it to production.
+    /// The server was restored from a backup and has not been returned to production.
     pub is_restored: bool,
 }
 
@@ -99,7 +99,7 @@ impl ServerView {
         let mut connection = match Replication::connect(settings, AUXILIARY_NAME).await {
             Ok(connection) => connection,
             Err(_) if sql_error.kind() == ErrorKind::Timeout => return Self::of(settings, slot).await,
-            // It has the advice about logins and poolers.
+            // Prefer the SQL error, which includes advice about logins and poolers.
             Err(_) if !sql_error.kind().is_transient() => return Err(sql_error),
             Err(error) if error.kind().is_transient() => return Err(sql_error),
             Err(error) => return Err(error),
@@ -203,7 +203,8 @@ async fn free_space(data_directory: &Path) -> Option<u64> {
     Some(space.f_bavail.saturating_mul(space.f_frsize))
 }
 
-/// The slot as of its creation or the last checkpoint, which is when the server removes WAL. Blocks.
+/// Reads a slot's state file. The file dates from the slot's creation or the last checkpoint, which is when the server
+/// removes WAL. Blocks.
 fn saved_slot(path: &Path) -> Result<Slot> {
     let mut head = [0; STATE_RESTART_LSN + 8];
     match std::fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut head)) {

@@ -27,13 +27,13 @@ use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 use tokio::time::Instant;
 use tokio_postgres::Config;
 
-/// How often a slot that is in use is tried, and the pause between attempts.
+/// Number of attempts to use a busy slot, and the pause between them.
 const BUSY_TRIES: usize = 20;
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
-/// The longest wait for the controllers to list files.
+/// Timeout for the controllers to list files.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An open journal, and a primary with a valid slot.
+/// A WAL transfer from a primary with a valid slot into an open journal.
 pub(super) struct Transfer<'a> {
     pub context: &'a FollowerContext,
     pub settings: &'a Config,
@@ -49,7 +49,7 @@ pub(super) struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Streams until something fails.
+    /// Streams until an error occurs.
     pub async fn run(&self, mut connection: Replication) -> Result<()> {
         let (mut from, overlap) = self.start()?;
         self.check_unfinished(&mut connection).await?;
@@ -91,11 +91,11 @@ impl Transfer<'_> {
                     tokio::time::sleep(BUSY_PAUSE).await;
                 }
                 Ended::SlotBusy => {
-                    let why = format!(
+                    let message = format!(
                         "another connection uses the slot {}; see pg_replication_slots",
                         self.slot
                     );
-                    return Err(failure(ErrorKind::Conflict, why));
+                    return Err(failure(ErrorKind::Conflict, message));
                 }
             }
             connection = self.reconnect(progress.server_end).await?;
@@ -144,11 +144,11 @@ impl Transfer<'_> {
             }
             StreamStart::Forks(from) => Ok((from, None)),
             StreamStart::RolledBack => {
-                let what = format!(
+                let detail = format!(
                     "the server's WAL ends at {}, but the journal reaches {end}",
                     server.position
                 );
-                Err(diverged(source, &what))
+                Err(diverged(source, &detail))
             }
             StreamStart::Superseded => Err(superseded(source, server.timeline)),
         }
@@ -162,16 +162,17 @@ impl Transfer<'_> {
             .is_empty();
         // The server may have finished and pushed it in the meantime.
         if is_archived && current.holds(connection.identify().await?.position) {
-            let what = format!("the server is still writing {current}, but the journal reaches beyond it");
-            return Err(diverged(&self.context.source, &what));
+            let detail = format!("the server is still writing {current}, but the journal reaches beyond it");
+            return Err(diverged(&self.context.source, &detail));
         }
         Ok(())
     }
 
-    /// Where to continue when the server has removed a segment. If the archive lacks it too, the gap is reported.
+    /// Returns the position at which to continue after the server has removed a segment. Reports a gap if the archive
+    /// lacks the segment too.
     async fn skip(&self, removed: Segment) -> Result<Lsn> {
         let at = removed.start();
-        // A server that was restored may have no segments of earlier timelines, whatever the slot says.
+        // A restored server may have no segments of earlier timelines, regardless of the slot's position.
         let retained = Some(self.segment_at(self.slot_start).start()).filter(|start| *start > at);
         let Some(retained) = retained.or(streamed_leg(&self.history, at, self.size).to) else {
             return Err(unavailable(format!(
@@ -186,7 +187,7 @@ impl Transfer<'_> {
         {
             return Ok(Lsn(resume.position.offset));
         }
-        // In this order, because a file moves from the spool to the journal.
+        // Check the spool before the journal, because files move from the spool to the journal.
         let is_spooled = is_spooled(
             &self.context.state,
             &self.context.source,
@@ -228,8 +229,9 @@ impl Transfer<'_> {
         }
     }
 
-    /// Archives the histories of a timeline and its ancestors, without which no recovery can follow it. The timeline's own is
-    /// always submitted, so that another timeline of the same number is detected.
+    /// Archives the history files of a timeline and its ancestors, which PostgreSQL recovery needs to follow the
+    /// timeline. The timeline's own file is always submitted, so that a different timeline with the same number is
+    /// detected.
     async fn archive_histories(&self, connection: &mut Replication, timeline: TimelineId) -> Result<()> {
         let ancestors = self.history.branches().iter().rev().map(|branch| branch.timeline);
         let mut timelines: Vec<TimelineId> = ancestors
@@ -266,7 +268,7 @@ impl Transfer<'_> {
         Ok(connection)
     }
 
-    /// The server's file with this position.
+    /// The server's segment that contains `at`.
     fn segment_at(&self, at: Lsn) -> Segment {
         let start = self.size.segment_at(TimelineId::FIRST, at).start();
         let timeline = streamed_leg(&self.history, start, self.size).timeline;
@@ -274,7 +276,7 @@ impl Transfer<'_> {
     }
 }
 
-/// The names of those files that the journal has.
+/// Returns the names of those `files` that are in the journal.
 async fn archived(context: &FollowerContext, files: &[WalFile]) -> Result<BTreeSet<String>> {
     if files.is_empty() {
         return Ok(BTreeSet::new());

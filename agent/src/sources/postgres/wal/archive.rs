@@ -1,4 +1,4 @@
-//! The archive of one source: keeps files, one page after the other.
+//! The WAL archive of one source. It stores pushed files in the source's journal, one page at a time.
 
 mod backfill;
 mod drain;
@@ -43,45 +43,45 @@ use tokio::{
     time::Instant,
 };
 
-/// Files that the server has ready and that are taken along.
+/// Maximum number of other ready files that are archived together with a pushed file.
 const READY_MAX: usize = JOURNAL_PAGE_FILES - 1;
-/// Files taken along that the server was not told of yet. It asks for them next.
+/// Maximum number of files that are archived ahead of their push. The server pushes them next.
 const AHEAD_MAX: usize = 4 * JOURNAL_PAGE_FILES;
-/// Times that a page is handed in again when its session was over or controllers lacked chunks.
+/// Maximum number of retries of a page after its session expired or the controllers lacked chunks.
 const TRIES: usize = 3;
-/// How long it is tried while no controller answers, before the server is told to try again: after three refusals it waits
-/// for a minute.
+/// How long a push is retried while no controller responds, before the server is told to retry. After three failures,
+/// the server waits for a minute.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Longest for a page of several files; after that the wanted one goes alone.
+/// Timeout for a page of several files. After it, the pushed file is sent alone.
 const TOGETHER: Duration = Duration::from_secs(40);
-/// Between these tries.
+/// The pause between retries.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Longest wait for a question that is not repeated.
+/// Timeout for a query that is not retried.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Keeps files of one source, one page at a time.
+/// Archives the WAL files of one source, one page at a time.
 pub(super) struct Archive {
     source: SourceRef,
     state: Arc<State>,
     tls: ClientTls,
     settings: watch::Receiver<Arc<Config>>,
-    /// Kept with an earlier page, and not asked for yet.
+    /// Files that were archived with an earlier page, and that the server has not pushed yet.
     ahead: Mutex<HashMap<WalFile, Stamp>>,
-    /// The timeline whose history is kept, or is not there.
+    /// The timeline whose history file is known to be archived, or to be missing on the server.
     history: Mutex<Option<TimelineId>>,
     journal: Arc<Journal>,
-    /// How much goes into the next page.
+    /// The size budget of the next page.
     room: PageRoom,
-    /// Where the server's files are, as the last client named them. None is kept open: their disk may be taken away.
+    /// The data directory and UID of the last client. No directory is kept open, because its disk may be unmounted.
     place: Mutex<Option<(PathBuf, u32)>>,
-    /// What was last seen of the server.
+    /// The last observed state of the server.
     monitor: Mutex<Monitor>,
     /// The generation of the journal when it was last opened.
     generation: AtomicU64,
-    /// The last push failed because no controller took it.
+    /// The last push failed because the controllers were unavailable.
     is_away: AtomicBool,
-    /// Where files wait for the controllers, if they may.
+    /// The spool, if the source has one.
     spooling: Option<Spooling>,
     /// Whether the journal has WAL from a time when the source was streamed.
     was_streamed: OnceCell<bool>,
@@ -123,17 +123,18 @@ impl Archive {
         Sealing::for_wal(Arc::clone(&self.state.keys), &self.settings.borrow())
     }
 
-    /// Keeps a file, and takes along what else is ready.
+    /// Archives a pushed file, together with other files that the server has ready.
     ///
     /// # Errors
-    /// When it is not kept, and why.
+    /// If the file was not archived.
     pub async fn keep(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
-        let is_hurried = self.is_away.load(Ordering::Relaxed) && files.postmaster.is_stopping;
-        if is_hurried {
-            // A server that shuts down tries six times before it gives up, and keeps the file for its next start.
+        let must_fail_fast = self.is_away.load(Ordering::Relaxed) && files.postmaster.is_stopping;
+        if must_fail_fast {
+            // Fail fast during an outage. A server that is shutting down tries six times, then keeps the file for its
+            // next start.
             find_source(&self.state, &self.tls, &self.source).await?;
         }
-        let kept = async {
+        let result = async {
             if self.is_left_to_stream(&files, name).await? {
                 return Ok(());
             }
@@ -141,18 +142,20 @@ impl Archive {
             self.inspect(&files, name).await?;
             self.keep_one(Arc::clone(&files), name).await
         };
-        let kept = kept.await;
-        let error = kept.as_ref().err();
+        let result = result.await;
+        let error = result.as_ref().err();
         self.is_away.store(
             error.is_some_and(|error| error.kind().is_transient()),
             Ordering::Relaxed,
         );
         self.note_push(error);
-        kept
+        result
     }
 
-    /// Without its history nobody follows a timeline, and a server that did not archive when it began never hands that in: one that
-    /// was restored, for example. So it goes before the first segment.
+    /// Archives a timeline's history file before its first segment.
+    ///
+    /// PostgreSQL recovery cannot follow a timeline without this file. A server that was not archiving when the
+    /// timeline began, such as a restored one, never pushes it.
     async fn keep_history(self: &Arc<Self>, files: &Arc<ClusterFiles>, name: WalFile) -> Result<()> {
         let timeline = name.timeline();
         if timeline == TimelineId::FIRST || *self.history.lock() == Some(timeline) {
@@ -165,107 +168,111 @@ impl Archive {
                     "the server has no history file for its timeline, which recovery needs; push it if a copy exists"
                 );
             }
-            kept => {
-                kept?;
+            result => {
+                result?;
                 tokio::spawn(Arc::clone(self).backfill(files.place.clone(), timeline));
             }
         }
-        // Only the newest: servers do not go back, and what is forgotten is only looked for again.
+        // Remember only the newest timeline. Servers do not return to older ones, and a forgotten one is merely checked
+        // again.
         *self.history.lock() = Some(timeline);
         Ok(())
     }
 
     async fn keep_one(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
-        let wanted = one(&files, name).await?;
+        let pushed = one(&files, name).await?;
         *self.place.lock() = Some(files.place.clone());
-        if self.was_ahead(&wanted) {
+        if self.was_ahead(&pushed) {
             return Ok(());
         }
         if let Some(spooling) = &self.spooling
-            && self.into_spool(spooling, &files, &wanted).await?
+            && self.into_spool(spooling, &files, &pushed).await?
         {
             return Ok(());
         }
-        let mut turn = self.journal.turn.lock().await;
-        if self.was_ahead(&wanted) {
+        let mut session_slot = self.journal.turn.lock().await;
+        if self.was_ahead(&pushed) {
             return Ok(());
         }
-        let batch = self.batch(&files, wanted).await?;
+        let batch = self.batch(&files, pushed).await?;
         let mut batch = Arc::new(batch);
-        let (deadline, mut left) = (Instant::now() + PATIENCE, TRIES);
+        let (deadline, mut retries_left) = (Instant::now() + PATIENCE, TRIES);
         loop {
-            let kept = if batch.len() > 1 {
-                // What was taken along must not keep the wanted file from being kept: it may be unreadable, or too much.
-                let kept = tokio::time::timeout(TOGETHER, self.keep_batch(&mut turn, &files, &batch)).await;
-                match kept {
+            let result = if batch.len() > 1 {
+                // The extra files must not prevent archiving the pushed one. They may be unreadable, or make the page
+                // too large.
+                let result =
+                    tokio::time::timeout(TOGETHER, self.keep_batch(&mut session_slot, &files, &batch)).await;
+                match result {
                     Ok(Err(error)) if !is_over(&error) && !error.kind().is_transient() => {
                         tracing::info!(%error, source = %self.source, "archiving WAL files individually");
                         batch = Arc::new(vec![one(&files, name).await?]);
                         continue;
                     }
-                    Ok(kept) => kept,
+                    Ok(result) => result,
                     Err(_) => {
-                        // Its session may be in the middle of an append.
-                        *turn = None;
+                        // Discard the session, which may be in the middle of an append.
+                        *session_slot = None;
                         self.room.was_too_much();
                         batch = Arc::new(vec![one(&files, name).await?]);
                         continue;
                     }
                 }
             } else {
-                self.keep_batch(&mut turn, &files, &batch).await
+                self.keep_batch(&mut session_slot, &files, &batch).await
             };
-            match kept {
-                Err(error) if left > 0 && is_over(&error) => {
+            match result {
+                Err(error) if retries_left > 0 && is_over(&error) => {
                     tracing::info!(%error, source = %self.source, "reopening the journal");
-                    *turn = None;
-                    left -= 1;
+                    *session_slot = None;
+                    retries_left -= 1;
                 }
                 Err(error) if error.kind().is_transient() && Instant::now() + PAUSE < deadline => {
                     tracing::info!(%error, source = %self.source, "cannot archive WAL yet; retrying");
                     // The follower may be waiting to archive this segment.
-                    drop(turn);
+                    drop(session_slot);
                     tokio::time::sleep(PAUSE).await;
-                    turn = self.journal.turn.lock().await;
+                    session_slot = self.journal.turn.lock().await;
                 }
                 other => return other,
             }
         }
     }
 
-    /// Whether it was kept with an earlier page; it is forgotten then.
+    /// Whether the file was archived with an earlier page. If so, its entry is removed.
     fn was_ahead(&self, file: &Candidate) -> bool {
         let mut ahead = self.ahead.lock();
-        let is_kept = ahead.get(&file.name) == Some(&file.stamp());
-        if is_kept {
+        let is_archived = ahead.get(&file.name) == Some(&file.stamp());
+        if is_archived {
             ahead.remove(&file.name);
         }
-        is_kept
+        is_archived
     }
 
-    /// The file and what is ready beside it, within bounds. What cannot be read of the latter is left to its own turn.
-    async fn batch(&self, files: &Arc<ClusterFiles>, wanted: Candidate) -> Result<Vec<Candidate>> {
-        let (listed, name) = (Arc::clone(files), wanted.name);
-        let ready = tokio::task::spawn_blocking(move || listed.ready(name, READY_MAX))
+    /// Returns the pushed file and other ready files, within the page's budget. An unreadable extra file is skipped
+    /// until the server pushes it.
+    async fn batch(&self, files: &Arc<ClusterFiles>, pushed: Candidate) -> Result<Vec<Candidate>> {
+        let (cluster_files, name) = (Arc::clone(files), pushed.name);
+        let ready = tokio::task::spawn_blocking(move || cluster_files.ready(name, READY_MAX))
             .await
             .map_err(|error| AgentError::Internal(error.to_string()))?;
         let ready = {
             let mut ahead = self.ahead.lock();
             if ahead.len() >= AHEAD_MAX {
-                // The server does not ask for them any more; if it does, the journal tells.
+                // The server has stopped pushing these files. If it still does, they are found in the journal.
                 ahead.clear();
             }
             let is_new = |name: &WalFile| !ahead.contains_key(name);
-            let room = AHEAD_MAX.saturating_sub(ahead.len());
-            ready.into_iter().filter(is_new).take(room).collect()
+            let capacity = AHEAD_MAX.saturating_sub(ahead.len());
+            ready.into_iter().filter(is_new).take(capacity).collect()
         };
-        let mut left = self.room.bytes().saturating_sub(wanted.len);
-        let mut batch = vec![wanted];
+        let mut bytes_left = self.room.bytes().saturating_sub(pushed.len);
+        let mut batch = vec![pushed];
         for candidate in candidates(Arc::clone(files), ready).await?.into_iter().flatten() {
-            if candidate.len > left {
+            if candidate.len > bytes_left {
                 break;
             }
-            left -= candidate.len;
+            bytes_left -= candidate.len;
             batch.push(candidate);
         }
         Ok(batch)
@@ -273,20 +280,22 @@ impl Archive {
 
     async fn keep_batch(
         &self,
-        turn: &mut Option<Opened>,
+        session_slot: &mut Option<Opened>,
         files: &Arc<ClusterFiles>,
         batch: &Arc<Vec<Candidate>>,
     ) -> Result<()> {
-        let open = self.open(turn, files.cluster.system_id).await?;
+        let session = self.open(session_slot, files.cluster.system_id).await?;
         let names = batch.iter().map(|file| file.name.to_string()).collect();
-        let known = self.journal.known(&open.connections[0], names).await?;
-        let mut new = self.judge(open, files, &known, batch).await?;
-        if !new.is_empty() && self.may_be_streamed(open).await? {
+        let archived = self.journal.known(&session.connections[0], names).await?;
+        let mut new = self.judge(session, files, &archived, batch).await?;
+        if !new.is_empty() && self.may_be_streamed(session).await? {
             // Each segment is compared with the stream when the server pushes it.
-            new.retain(|at| *at == 0);
+            new.retain(|index| *index == 0);
             if let WalFile::Segment(segment) = batch[0].name
-                && !known.contains_key(&segment.to_string())
-                && !self.adds_to_stream(open, files, segment, &batch[0].file).await?
+                && !archived.contains_key(&segment.to_string())
+                && !self
+                    .adds_to_stream(session, files, segment, &batch[0].file)
+                    .await?
             {
                 return Ok(());
             }
@@ -295,63 +304,67 @@ impl Archive {
             return Ok(());
         }
         tracing::debug!(target: "holdfast::phase", phase = "wal-seal");
-        let begun = Instant::now();
+        let started = Instant::now();
         let sealed = self
             .journal
-            .upload(open, &self.sealing(), Arc::clone(batch), new.clone())
+            .upload(session, &self.sealing(), Arc::clone(batch), new.clone())
             .await?;
         tracing::debug!(target: "holdfast::phase", phase = "wal-append");
-        let answer = self.journal.append(open, &sealed).await?;
+        let response = self.journal.append(session, &sealed).await?;
         tracing::debug!(target: "holdfast::phase", phase = "wal-kept");
-        let bytes = new.iter().map(|at| batch[*at].len).sum();
-        self.room.was_kept(bytes, begun.elapsed());
-        self.note(batch, &new, &answer)
+        let bytes = new.iter().map(|index| batch[*index].len).sum();
+        self.room.was_kept(bytes, started.elapsed());
+        self.note(batch, &new, &response)
     }
 
-    /// The open session for WAL of that cluster, or a new one.
-    async fn open<'a>(&self, turn: &'a mut Option<Opened>, system_id: SystemId) -> Result<&'a Session> {
-        let open = self.journal.open(turn, system_id.0).await?;
-        if self.generation.swap(open.generation, Ordering::Relaxed) != open.generation {
-            // The journal was reset: it has none of these.
+    /// Returns the open session for the cluster's WAL, or opens a new one.
+    async fn open<'a>(
+        &self,
+        session_slot: &'a mut Option<Opened>,
+        system_id: SystemId,
+    ) -> Result<&'a Session> {
+        let session = self.journal.open(session_slot, system_id.0).await?;
+        if self.generation.swap(session.generation, Ordering::Relaxed) != session.generation {
+            // The journal was reset, so this cached state no longer applies.
             self.ahead.lock().clear();
             *self.history.lock() = None;
             *self.refused.lock() = None;
         }
-        Ok(open)
+        Ok(session)
     }
 
-    /// Remembers what was taken along; the first file's outcome is the answer.
-    fn note(&self, batch: &[Candidate], new: &[usize], answer: &AppendJournalResponse) -> Result<()> {
-        if answer.outcomes.len() != new.len() {
+    /// Records the extra files that were archived, and returns the outcome of the first file.
+    fn note(&self, batch: &[Candidate], new: &[usize], response: &AppendJournalResponse) -> Result<()> {
+        if response.outcomes.len() != new.len() {
             return Err(AgentError::Internal(
                 "the controllers returned results for the wrong number of files".into(),
             ));
         }
         let mut ahead = self.ahead.lock();
-        let mut first = Ok(());
-        for (at, outcome) in new.iter().zip(&answer.outcomes) {
-            let file = &batch[*at];
+        let mut first_result = Ok(());
+        for (index, outcome) in new.iter().zip(&response.outcomes) {
+            let file = &batch[*index];
             match outcome.state.as_str() {
-                "kept" | "there" if *at == 0 => {}
+                "kept" | "there" if *index == 0 => {}
                 "kept" | "there" => {
                     ahead.insert(file.name, file.stamp());
                 }
-                _ if *at == 0 => first = Err(divergent(&self.source, file.name)),
-                // Its own turn tells.
+                _ if *index == 0 => first_result = Err(divergent(&self.source, file.name)),
+                // The failure is reported when the server pushes this file.
                 _ => {}
             }
         }
-        first
+        first_result
     }
 }
 
-/// Asks the controllers about a source, once and briefly.
+/// Queries the controllers about a source, with a short timeout and no retries.
 pub(super) async fn find_source(
     state: &State,
     tls: &ClientTls,
     source: &SourceRef,
 ) -> Result<FindJournalResponse> {
-    let asked = async {
+    let query = async {
         let connection = connect(&state.addresses, tls, &ConnectOptions::default()).await?;
         let request = FindJournalRequest {
             source: Some(wire(source)),
@@ -363,10 +376,11 @@ pub(super) async fn find_source(
             .map_err(Fault::from)?
             .into_inner())
     };
-    let answer = tokio::time::timeout(QUESTION_TIMEOUT, asked).await;
-    answer.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "no controller is responding").into()))
+    let response = tokio::time::timeout(QUESTION_TIMEOUT, query).await;
+    response.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "no controller is responding").into()))
 }
 
+/// The error for a file that is already archived with different content.
 fn divergent(source: &SourceRef, name: WalFile) -> AgentError {
     AgentError::Server {
         action: "archive WAL",
@@ -384,7 +398,7 @@ async fn one(files: &Arc<ClusterFiles>, name: WalFile) -> Result<Candidate> {
     opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?
 }
 
-/// Opens these files on a thread that may wait for the disk.
+/// Opens the files on a blocking thread.
 async fn candidates(files: Arc<ClusterFiles>, names: Vec<WalFile>) -> Result<Vec<Result<Candidate>>> {
     debug_assert!(names.len() <= JOURNAL_PAGE_FILES);
     blocking(move || Ok(names.into_iter().map(|name| files.candidate(name)).collect())).await

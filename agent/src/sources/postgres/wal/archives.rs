@@ -1,4 +1,4 @@
-//! The archives of all sources of this agent: made when they are first needed, watched as long as the agent runs.
+//! The WAL archives of all sources of this agent. Each is created on first use, and monitored until the agent stops.
 
 use super::{
     archive::{Archive, Spooling, find_source},
@@ -20,16 +20,16 @@ use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Below the agent's state: a directory per source.
+/// The subdirectory of the agent's state that holds one spool directory per source.
 const SPOOLS: &str = "spool";
-/// How often it is looked at what waits.
+/// How often the backlog is measured.
 const WATCH_EVERY: Duration = Duration::from_secs(5);
-/// How often servers are asked whether they archive.
+/// How often the servers are probed for their archiving state.
 const PROBE_EVERY: Duration = Duration::from_secs(60);
-/// How often the same is said again in the log.
+/// How often a persistent alert is logged again.
 const SAID_EVERY: Duration = Duration::from_secs(60);
 
-/// See the module. Cheap to clone.
+/// The WAL archives of this agent, by source. It is cheap to clone.
 #[derive(Clone)]
 pub struct Archives {
     inner: Arc<Inner>,
@@ -38,7 +38,7 @@ pub struct Archives {
 struct Inner {
     state: Arc<State>,
     config: watch::Sender<Arc<Config>>,
-    /// What the last reload could not apply.
+    /// The changes that the last reload could not apply.
     unapplied: Mutex<Vec<String>>,
     tls: ClientTls,
     stop: CancellationToken,
@@ -48,15 +48,15 @@ struct Inner {
     changes: watch::Sender<u64>,
 }
 
-/// What was said in the log, by source and kind, and when.
+/// When each alert was last logged, by source and kind.
 type Said = BTreeMap<(SourceRef, &'static str), Instant>;
 
 impl Archives {
-    /// The archives whose spools are there, whatever the configuration says now: what waits in them is sent. Others are made
-    /// when their servers push.
+    /// Opens the archive of every existing spool, regardless of the current configuration, so that its files are
+    /// uploaded. Other archives are created on their first push.
     ///
     /// # Errors
-    /// When a spool cannot be read.
+    /// If a spool cannot be read.
     pub fn start(
         state: Arc<State>,
         config: Arc<Config>,
@@ -80,8 +80,8 @@ impl Archives {
         for source in this.inner.spools()? {
             this.archive(&source)?;
         }
-        let watched = this.clone();
-        tokio::spawn(async move { watched.watch().await });
+        let monitored = this.clone();
+        tokio::spawn(async move { monitored.watch().await });
         Ok(this)
     }
 
@@ -107,10 +107,10 @@ impl Archives {
         &self.inner.journals
     }
 
-    /// The archive of a source.
+    /// Returns the archive of a source, creating it if necessary.
     ///
     /// # Errors
-    /// When its spool cannot be made or read.
+    /// If its spool cannot be created or read.
     pub(super) fn archive(&self, source: &SourceRef) -> Result<Arc<Archive>> {
         let mut archives = self.inner.archives.lock();
         if let Some(archive) = archives.get(source) {
@@ -129,27 +129,27 @@ impl Archives {
         self.inner.archives.lock().get(source).cloned()
     }
 
-    /// All of them.
+    /// Returns all open archives.
     pub(super) fn all(&self) -> Vec<Arc<Archive>> {
         self.inner.archives.lock().values().cloned().collect()
     }
 
-    /// What waits now, for the controllers.
+    /// Reports the current backlog for the controllers. `request_id` is the number of their query, or 0 if unsolicited.
     #[must_use]
-    pub fn report(&self, question: u64) -> QueueReport {
+    pub fn report(&self, request_id: u64) -> QueueReport {
         let archives = self.inner.archives.lock();
         let queues = archives.iter().map(|(source, archive)| {
-            let waiting = archive.waiting();
+            let backlog = archive.waiting();
             Queue {
                 source: self.inner.called(source),
-                spool_files: waiting.fill.files,
-                spool_bytes: waiting.fill.bytes,
-                spool_limit: waiting.fill.limit,
-                oldest_ms: waiting.fill.oldest_ms,
-                ready_files: waiting.ready_files,
-                ready_bytes: waiting.ready_bytes,
-                aside_files: waiting.fill.aside,
-                alerts: waiting.alerts().into_iter().map(|alert| alert.text).collect(),
+                spool_files: backlog.fill.files,
+                spool_bytes: backlog.fill.bytes,
+                spool_limit: backlog.fill.limit,
+                oldest_ms: backlog.fill.oldest_ms,
+                ready_files: backlog.ready_files,
+                ready_bytes: backlog.ready_bytes,
+                aside_files: backlog.fill.aside,
+                alerts: backlog.alerts().into_iter().map(|alert| alert.text).collect(),
                 mark: archive
                     .mark()
                     .map_or_else(Default::default, |mark| mark.to_vec().into()),
@@ -157,7 +157,7 @@ impl Archives {
             }
         });
         QueueReport {
-            question,
+            question: request_id,
             queues: queues.collect(),
             standbys: Vec::new(),
             followers: Vec::new(),
@@ -165,18 +165,18 @@ impl Archives {
         }
     }
 
-    /// Has controllers to which the agent has just connected told what they should know of the spools.
+    /// Registers the spools again. Call this after each new connection to the controllers.
     pub fn confirm_tails(&self) {
         self.all().iter().for_each(|archive| archive.doubt_tail());
     }
 
-    /// Changes when the controllers should hear what waits.
+    /// A receiver that is notified when the controllers should receive a new report.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.inner.changes.subscribe()
     }
 
-    /// Ends all of them, because the agent ends.
+    /// Closes all archives when the agent stops.
     pub async fn close(&self) {
         for archive in self.all() {
             archive.close_spool().await;
@@ -184,7 +184,8 @@ impl Archives {
         self.inner.journals.close().await;
     }
 
-    /// Learns from the controllers which section a source has, unless that is known. Without an answer its name decides.
+    /// Asks the controllers which `agent.toml` section a source uses, unless that is known. Without a response, the
+    /// section with the source's name is used.
     pub(super) async fn learn_section(&self, source: &SourceRef) {
         let Inner { state, tls, .. } = &*self.inner;
         if state.servers.get(source).is_none()
@@ -197,7 +198,7 @@ impl Archives {
         }
     }
 
-    /// Asks the servers of all known sources for their state.
+    /// Queries the state of the servers of all known sources.
     async fn probe(&self) {
         let (state, config) = (&self.inner.state, &self.config());
         for source in state.servers.sources() {
@@ -211,9 +212,9 @@ impl Archives {
         }
     }
 
-    /// Looks at what waits, until the agent ends.
+    /// Monitors the backlog until the agent stops.
     async fn watch(self) {
-        let (mut said, mut told) = (Said::new(), None);
+        let (mut logged, mut last_report) = (Said::new(), None);
         let mut tick = tokio::time::interval(WATCH_EVERY);
         let mut probes = tokio::time::interval(PROBE_EVERY);
         probes.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -225,20 +226,20 @@ impl Archives {
                 _ = tick.tick() => {}
             }
             for archive in self.all() {
-                let looked = Arc::clone(&archive);
-                // A directory of the server's may be long, and its disk slow.
-                let looked = tokio::task::spawn_blocking(move || looked.look()).await;
-                if let Err(error) = looked {
+                let refresh = Arc::clone(&archive);
+                // The server's directory may be large, and its disk slow.
+                let refresh = tokio::task::spawn_blocking(move || refresh.look()).await;
+                if let Err(error) = refresh {
                     tracing::warn!(%error, "cannot inspect the WAL waiting to be archived");
                 }
-                let waiting = archive.waiting();
+                let backlog = archive.waiting();
                 let source = archive.source();
-                self.inner.gauges.set(&self.inner.called(source), &waiting);
-                say(source, &waiting, &mut said);
+                self.inner.gauges.set(&self.inner.called(source), &backlog);
+                say(source, &backlog, &mut logged);
             }
-            let now = self.report(0);
-            if told.as_ref() != Some(&now) {
-                told = Some(now);
+            let report = self.report(0);
+            if last_report.as_ref() != Some(&report) {
+                last_report = Some(report);
                 self.inner.changes.send_modify(|count| *count += 1);
             }
         }
@@ -251,16 +252,18 @@ pub(crate) fn is_spooled(state: &State, source: &SourceRef, file: holdfast_postg
     spool.join(file.to_string()).exists()
 }
 
-/// Logs what somebody should look at: at once when it is new, and then now and again.
-fn say(source: &SourceRef, waiting: &Waiting, said: &mut Said) {
-    let alerts = waiting.alerts();
-    said.retain(|(of, kind), _| of != source || alerts.iter().any(|alert| alert.kind == *kind));
+/// Logs each alert when it first appears, and periodically after that.
+fn say(source: &SourceRef, backlog: &Waiting, logged: &mut Said) {
+    let alerts = backlog.alerts();
+    logged.retain(|(alert_source, kind), _| {
+        alert_source != source || alerts.iter().any(|alert| alert.kind == *kind)
+    });
     for Alert { kind, text } in alerts {
-        let is_due = |at: &Instant| at.elapsed() >= SAID_EVERY;
+        let is_due = |logged_at: &Instant| logged_at.elapsed() >= SAID_EVERY;
         let key = (source.clone(), kind);
-        if said.get(&key).is_none_or(is_due) {
+        if logged.get(&key).is_none_or(is_due) {
             tracing::warn!(%source, alert = kind, "{text}");
-            said.insert(key, Instant::now());
+            logged.insert(key, Instant::now());
         }
     }
 }
@@ -270,7 +273,7 @@ impl Inner {
         self.state.dir().join(SPOOLS).join(self.state.local_name(source))
     }
 
-    /// What the controllers and collectors know a source by: our own ones by their names.
+    /// The source's name in reports and metrics. The agent's own sources omit the agent's name.
     fn called(&self, source: &SourceRef) -> String {
         if source.agent == self.state.membership.name {
             source.source.to_string()
@@ -279,7 +282,7 @@ impl Inner {
         }
     }
 
-    /// Sources whose spools are there.
+    /// Lists the sources that have a spool directory.
     fn spools(&self) -> Result<Vec<SourceRef>> {
         let dir = self.state.dir().join(SPOOLS);
         let entries = match fs::read_dir(&dir) {

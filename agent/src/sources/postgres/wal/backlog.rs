@@ -1,4 +1,4 @@
-//! What waits for the controllers, and when somebody should look at it.
+//! The backlog of WAL that has not reached the controllers, and the alerts and metrics derived from it.
 
 use super::spool::Fill;
 use holdfast_core::count_of;
@@ -6,29 +6,29 @@ use holdfast_net::metrics::Metrics;
 use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use std::time::Duration;
 
-/// A spool that is fuller than one in so many is told of: there is still time to do something.
+/// An alert is raised when the spool holds more than its limit divided by this number, which leaves time to react.
 const FULL_ONE_IN: u64 = 2;
-/// WAL that waits in the spool for longer than this is told of: the controllers are away, or too slow.
+/// WAL that is spooled for longer than this raises an alert: the controllers are unreachable or too slow.
 const OLD: Duration = Duration::from_secs(120);
-/// So many files that the server has ready are told of: 1 GiB of WAL, with the usual segments.
+/// This many ready files on the server raise an alert. It equals 1 GiB of WAL at the default segment size.
 const READY_MANY: u64 = 64;
-/// A file that the server has ready for longer is told of: archiving stands still.
+/// A file that is ready on the server for longer than this raises an alert: archiving has stalled.
 const READY_OLD: Duration = Duration::from_secs(15 * 60);
 
-/// What waits of one source.
+/// The backlog of one source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Waiting {
-    /// In the spool.
+    /// The spool's usage.
     pub fill: Fill,
-    /// Where that is.
+    /// The spool's directory.
     pub dir: String,
-    /// Files that the server has ready for its archive.
+    /// The number of files that the server has marked as ready for archiving.
     pub ready_files: u64,
-    /// Their bytes, reckoned as if they were segments.
+    /// Their size, assuming that all are segments.
     pub ready_bytes: u64,
-    /// How long the first of them has waited.
+    /// How long the oldest of them has waited.
     pub ready_age: Duration,
-    /// Why nothing gets to the controllers, if so.
+    /// The reason why uploads are failing, if they are.
     pub trouble: Option<String>,
     /// Why a segment that differs from the streamed WAL was refused.
     pub refused: Option<String>,
@@ -38,7 +38,7 @@ pub(super) struct Waiting {
     pub pending: Option<String>,
 }
 
-/// Something that somebody should look at: its kind, which stays, and its words, which change.
+/// A problem that needs an operator's attention. Its kind is stable, while its text may change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Alert {
     pub kind: &'static str,
@@ -46,7 +46,7 @@ pub(super) struct Alert {
 }
 
 impl Waiting {
-    /// What somebody should look at.
+    /// The alerts that the backlog raises.
     pub fn alerts(&self) -> Vec<Alert> {
         let Fill {
             files,
@@ -55,8 +55,8 @@ impl Waiting {
             oldest_ms,
             aside,
         } = self.fill;
-        let trouble = self.trouble.as_deref();
-        let why = trouble.map_or_else(String::new, |why| format!(": {why}"));
+        let last_error = self.trouble.as_deref();
+        let cause = last_error.map_or_else(String::new, |cause| format!(": {cause}"));
         let mut alerts = Vec::new();
         let mut alert = |kind, text| alerts.push(Alert { kind, text });
         if let Some(refused) = &self.refused {
@@ -83,7 +83,7 @@ impl Waiting {
             alert(
                 "full",
                 format!(
-                    "the agent's WAL spool is {} % full ({files}, {} of {} MiB){why}",
+                    "the agent's WAL spool is {} % full ({files}, {} of {} MiB){cause}",
                     bytes.saturating_mul(100) / limit,
                     bytes >> 20,
                     limit >> 20,
@@ -96,7 +96,7 @@ impl Waiting {
             alert(
                 "old",
                 format!(
-                    "WAL has been waiting in the agent's spool for {minutes}{why}",
+                    "WAL has been waiting in the agent's spool for {minutes}{cause}",
                     minutes = count_of(minutes, "minute")
                 ),
             );
@@ -109,10 +109,10 @@ impl Waiting {
                     count_of(self.ready_files, "WAL file"),
                     self.ready_bytes >> 20,
                     self.ready_age.as_secs() / 60,
-                    if why.is_empty() {
+                    if cause.is_empty() {
                         "; run `holdfastctl check` on this source to see the cause"
                     } else {
-                        &why
+                        &cause
                     }
                 ),
             );
@@ -123,7 +123,7 @@ impl Waiting {
 
 type Labels = Vec<(&'static str, String)>;
 
-/// The same for collectors.
+/// The backlog as Prometheus metrics.
 #[derive(Clone, Default)]
 pub(super) struct Gauges {
     files: Family<Labels, Gauge>,
@@ -179,21 +179,21 @@ impl Gauges {
         this
     }
 
-    pub fn set(&self, source: &str, waiting: &Waiting) {
+    pub fn set(&self, source: &str, backlog: &Waiting) {
         let labels = vec![("source", source.to_owned())];
         let set = |family: &Family<Labels, Gauge>, value: u64| {
             family
                 .get_or_create(&labels)
                 .set(i64::try_from(value).unwrap_or(i64::MAX));
         };
-        set(&self.files, waiting.fill.files);
-        set(&self.bytes, waiting.fill.bytes);
-        set(&self.limit, waiting.fill.limit);
-        set(&self.oldest, waiting.fill.oldest_ms / 1000);
-        set(&self.aside, waiting.fill.aside);
-        set(&self.ready, waiting.ready_files);
-        set(&self.ready_oldest, waiting.ready_age.as_secs());
-        set(&self.ready_bytes, waiting.ready_bytes);
+        set(&self.files, backlog.fill.files);
+        set(&self.bytes, backlog.fill.bytes);
+        set(&self.limit, backlog.fill.limit);
+        set(&self.oldest, backlog.fill.oldest_ms / 1000);
+        set(&self.aside, backlog.fill.aside);
+        set(&self.ready, backlog.ready_files);
+        set(&self.ready_oldest, backlog.ready_age.as_secs());
+        set(&self.ready_bytes, backlog.ready_bytes);
     }
 }
 
@@ -201,36 +201,36 @@ impl Gauges {
 mod tests {
     use super::*;
 
-    fn kinds(waiting: &Waiting) -> Vec<&'static str> {
-        waiting.alerts().iter().map(|alert| alert.kind).collect()
+    fn kinds(backlog: &Waiting) -> Vec<&'static str> {
+        backlog.alerts().iter().map(|alert| alert.kind).collect()
     }
 
     #[test]
     fn what_is_usual_alerts_nobody() {
-        let mut waiting = Waiting::default();
-        assert!(kinds(&waiting).is_empty());
-        waiting.fill = Fill {
+        let mut backlog = Waiting::default();
+        assert!(kinds(&backlog).is_empty());
+        backlog.fill = Fill {
             files: 3,
             bytes: 50,
             limit: 100,
             oldest_ms: 1000,
             aside: 0,
         };
-        waiting.ready_files = READY_MANY - 1;
-        assert!(kinds(&waiting).is_empty());
+        backlog.ready_files = READY_MANY - 1;
+        assert!(kinds(&backlog).is_empty());
         let stalled = Waiting {
             ready_files: 1,
             ready_age: 2 * READY_OLD,
             ..Waiting::default()
         };
         assert_eq!(kinds(&stalled), ["ready"]);
-        waiting.fill.bytes = 51;
-        assert_eq!(kinds(&waiting), ["full"]);
-        waiting.fill.oldest_ms = 300_000;
-        waiting.fill.aside = 1;
-        waiting.ready_files = READY_MANY;
-        waiting.trouble = Some("nobody answers".into());
-        assert_eq!(kinds(&waiting), ["aside", "full", "old", "ready"]);
-        assert!(waiting.alerts()[1].text.contains("nobody answers"));
+        backlog.fill.bytes = 51;
+        assert_eq!(kinds(&backlog), ["full"]);
+        backlog.fill.oldest_ms = 300_000;
+        backlog.fill.aside = 1;
+        backlog.ready_files = READY_MANY;
+        backlog.trouble = Some("nobody answers".into());
+        assert_eq!(kinds(&backlog), ["aside", "full", "old", "ready"]);
+        assert!(backlog.alerts()[1].text.contains("nobody answers"));
     }
 }

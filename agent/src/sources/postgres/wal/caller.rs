@@ -1,4 +1,4 @@
-//! Who is at the other end of the socket, and whether it may ask.
+//! Authorises the clients of the WAL socket by their user ID.
 
 use crate::{
     config::{
@@ -10,16 +10,17 @@ use crate::{
 use holdfast_core::{Name, SourceRef};
 use std::path::Path;
 
-/// Whom servers run as unless told otherwise.
+/// The default user of a PostgreSQL server.
 const USER: &str = "postgres";
 const ACCOUNTS: &str = "/etc/passwd";
-/// Longest account file that is read.
+/// Maximum size of the account file.
 const ACCOUNTS_MAX: usize = 4 << 20;
 
-/// Refuses a caller that is neither root nor the user whom the configuration names for the cluster.
+/// Rejects a caller that is neither root nor the user that is configured for the cluster.
 ///
 /// # Errors
-/// `NotAllowed` with the line that would allow it, `Invalid` when there is no such user.
+/// `NotAllowed`, with the configuration line that would allow the caller; `Invalid` if the configured user does not
+/// exist.
 pub(crate) fn check(uid: u32, cluster: &ClusterConfig, name: &str) -> Result<()> {
     if uid == 0 {
         return Ok(());
@@ -47,25 +48,28 @@ pub(crate) fn check(uid: u32, cluster: &ClusterConfig, name: &str) -> Result<()>
     )))
 }
 
-/// Refuses a caller that may not fetch WAL of a source: besides root those may whose server is of that source, and for other agents'
-/// sources those whose section names it in `fetch`.
+/// Rejects a caller that may not fetch a source's WAL. Root and the user of the source's own section are allowed. For
+/// another agent's source, so is the user of any section that lists it in `fetch`.
 ///
 /// # Errors
-/// As [`check`]; `NotAllowed` with the line that would allow it.
-pub(super) fn check_fetch(uid: u32, config: &Config, own: &Name, source: &SourceRef) -> Result<()> {
+/// As [`check`]; `NotAllowed`, with the configuration line that would allow the caller.
+pub(super) fn check_fetch(uid: u32, config: &Config, own_agent: &Name, source: &SourceRef) -> Result<()> {
     if uid == 0 {
         return Ok(());
     }
-    let names_it = |section: &ClusterConfig| source.agent != *own && section.fetch.contains(source);
-    let named = config.postgres.iter().filter(|(_, section)| names_it(section));
-    let mut refused = None;
-    for (name, section) in section_of(config, own, source).into_iter().chain(named) {
+    let lists_source = |section: &ClusterConfig| source.agent != *own_agent && section.fetch.contains(source);
+    let listing = config
+        .postgres
+        .iter()
+        .filter(|(_, section)| lists_source(section));
+    let mut first_error = None;
+    for (name, section) in section_of(config, own_agent, source).into_iter().chain(listing) {
         match check(uid, section, name.as_str()) {
             Ok(()) => return Ok(()),
-            Err(error) => refused = refused.or(Some(error)),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(refused.unwrap_or_else(|| {
+    Err(first_error.unwrap_or_else(|| {
         AgentError::NotAllowed(format!(
             "agent.toml does not allow fetching WAL of {source} on this host; add this line to the section of \
              the fetching server, and reload the agent:\n\
@@ -74,7 +78,7 @@ pub(super) fn check_fetch(uid: u32, config: &Config, own: &Name, source: &Source
     }))
 }
 
-/// The name of a user in this host's accounts.
+/// Looks up a user's name in this host's account file.
 pub(crate) fn user_name(uid: u32) -> Option<String> {
     let bytes = holdfast_net::durable::read(Path::new(ACCOUNTS), ACCOUNTS_MAX).ok()?;
     let text = String::from_utf8_lossy(&bytes);
@@ -85,14 +89,14 @@ pub(crate) fn user_name(uid: u32) -> Option<String> {
     })
 }
 
-/// The number of a user in a file of the form of passwd. Names of remote directories are not looked up: that could hang.
+/// Looks up a UID in a file in passwd format. Remote directory services are not queried, because that could hang.
 fn uid_of(user: &str, accounts: &Path) -> Result<Option<u32>> {
     let bytes = holdfast_net::durable::read(accounts, ACCOUNTS_MAX)?;
     let found = bytes.split(|byte| *byte == b'\n').find_map(|line| {
         let mut fields = line.split(|byte| *byte == b':');
-        let is_it = fields.next() == Some(user.as_bytes());
+        let is_match = fields.next() == Some(user.as_bytes());
         let number = std::str::from_utf8(fields.nth(1)?).ok()?;
-        if is_it { number.parse().ok() } else { None }
+        if is_match { number.parse().ok() } else { None }
     });
     Ok(found)
 }
@@ -131,17 +135,17 @@ mod tests {
         )
         .unwrap();
         let own = "db2".parse().unwrap();
-        let may = |source: &str| {
+        let allowed = |source: &str| {
             let source = source.parse().unwrap();
-            let may = |uid: &u32| check_fetch(*uid, &config, &own, &source).is_ok();
-            (0..5).filter(may).collect::<Vec<_>>()
+            let allowed = |uid: &u32| check_fetch(*uid, &config, &own, &source).is_ok();
+            (0..5).filter(allowed).collect::<Vec<_>>()
         };
-        assert_eq!(may("db1/main"), [0, 1, 2, 3]);
-        assert_eq!(may("db1/other"), [0, 2]);
-        assert_eq!(may("db1/none"), [0]);
-        // Sources of this agent are fetched by the servers that they are of.
-        assert_eq!(may("db2/copy"), [0, 2]);
-        assert_eq!(may("db2/more"), [0, 3]);
+        assert_eq!(allowed("db1/main"), [0, 1, 2, 3]);
+        assert_eq!(allowed("db1/other"), [0, 2]);
+        assert_eq!(allowed("db1/none"), [0]);
+        // This agent's own sources may be fetched only by root and the user of their own section.
+        assert_eq!(allowed("db2/copy"), [0, 2]);
+        assert_eq!(allowed("db2/more"), [0, 3]);
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! What servers run: pushes a file to the agent on this host, or fetches one from it.
+//! The commands that PostgreSQL runs to push a WAL file to the local agent, or to fetch one from it.
 //!
-//! Exit codes are what servers make of them. Of `archive_command` everything but 0 means *try again*; above 125 it would end the
-//! archiver, so that is never given. Of `restore_command` 1 means *there is no such file*, which ends a recovery, and above 125
-//! *stop*: so whatever is not the catalog's own 'no' is 126.
+//! The exit codes follow PostgreSQL's conventions. For `archive_command`, any code but 0 means *retry*; a code above
+//! 125 would terminate the archiver, so it is never used. For `restore_command`, 1 means *no such file*, which ends WAL
+//! replay, and a code above 125 means *abort*. A failed fetch therefore exits with 126, unless the catalog confirms
+//! that the file does not exist or the server is a standby.
 
 use super::protocol::{Answer, HANDLES_MAX, Request, receive, send};
 use crate::error::{AgentError, Result};
@@ -20,13 +21,13 @@ use std::{
 };
 use tokio::{net::UnixStream, time::Instant};
 
-/// Pause between tries to reach an agent that is not there.
+/// The pause between attempts to reach an agent that is not running.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How much longer than the agent itself a client waits for its answer.
+/// How much longer a client waits for a response than the agent itself keeps trying.
 const GRACE: Duration = Duration::from_secs(30);
-/// Longest wait for the answer to a push.
+/// Timeout for the response to a push.
 const PUSH_PATIENCE: Duration = Duration::from_secs(180);
-/// Bytes of two segments that are compared at a time.
+/// The buffer size for comparing two segments.
 const COMPARED: usize = 256 * 1024;
 
 /// A file to push.
@@ -34,9 +35,9 @@ const COMPARED: usize = 256 * 1024;
 pub struct Push {
     /// The agent's socket.
     pub socket: PathBuf,
-    /// Name of the source.
+    /// The name of the source.
     pub source: String,
-    /// The file, as the server names it: `%p`.
+    /// The file's path as the server passes it: `%p`.
     pub path: PathBuf,
 }
 
@@ -45,21 +46,21 @@ pub struct Push {
 pub struct Fetch {
     /// The agent's socket.
     pub socket: PathBuf,
-    /// Name of the source.
+    /// The name of the source.
     pub source: String,
     /// The file's name: `%f`.
     pub name: String,
-    /// Where it goes: `%p`.
+    /// The destination path: `%p`.
     pub path: PathBuf,
-    /// How long to try.
+    /// How long to keep retrying.
     pub patience: Duration,
-    /// A standby asks again by itself: what cannot be had now is as if it were absent.
+    /// Report a file that is currently unavailable as absent, because a standby retries automatically.
     pub standby: bool,
-    /// What may wait in a spool that nobody can ask counts as absent.
+    /// Treat a file as absent even if it may be in the spool of an unreachable agent.
     pub accept_loss: bool,
 }
 
-/// Pushes; gives the exit code.
+/// Pushes a file and returns the exit code.
 pub async fn push(push: Push) -> u8 {
     match tokio::time::timeout(PUSH_PATIENCE, pushed(&push)).await {
         Ok(Ok(())) => 0,
@@ -84,17 +85,17 @@ async fn pushed(push: &Push) -> Result<()> {
     }
 }
 
-/// Fetches; gives the exit code.
+/// Fetches a file and returns the exit code.
 pub async fn fetch(fetch: Fetch) -> u8 {
     let deadline = Instant::now() + fetch.patience;
-    let give_up = if fetch.standby { 1 } else { 126 };
+    let failure_code = if fetch.standby { 1 } else { 126 };
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let error = match tokio::time::timeout(left + GRACE, fetched(&fetch, left)).await {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let error = match tokio::time::timeout(remaining + GRACE, fetched(&fetch, remaining)).await {
             Ok(Ok(true)) => return 0,
             Ok(Ok(false)) => return 1,
             Ok(Err(Failed { error, again: true })) if Instant::now() + PAUSE < deadline => {
-                // The agent is not there: started again, or not yet.
+                // The agent is restarting, or has not started yet.
                 tokio::time::sleep(PAUSE).await;
                 tracing::debug!(%error, "retrying");
                 continue;
@@ -102,7 +103,7 @@ pub async fn fetch(fetch: Fetch) -> u8 {
             Ok(Err(Failed { error, .. })) => error,
             Err(_) => failure("the request timed out"),
         };
-        return told(&error, give_up);
+        return told(&error, failure_code);
     }
 }
 
@@ -111,30 +112,31 @@ struct Failed {
     again: bool,
 }
 
-/// Whether there was such a file; then it is in its place.
-async fn fetched(fetch: &Fetch, patience: Duration) -> std::result::Result<bool, Failed> {
+/// Fetches the file to its destination. Returns `false` if it is absent.
+async fn fetched(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool, Failed> {
     let request = Request::Fetch {
         source: fetch.source.clone(),
         name: fetch.name.clone(),
-        patience_ms: u64::try_from(patience.as_millis()).unwrap_or(u64::MAX),
+        patience_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
         accept_loss: fetch.accept_loss,
     };
-    let lost = |error| Failed { error, again: true };
-    let blanks = blanks(&fetch.path);
-    let (answer, mut handles) = ask(&fetch.socket, &request, &blanks).await.map_err(lost)?;
-    let len = match answer {
+    let retryable = |error| Failed { error, again: true };
+    let tmpfiles = blanks(&fetch.path);
+    let (response, mut handles) = ask(&fetch.socket, &request, &tmpfiles).await.map_err(retryable)?;
+    let len = match response {
         Answer::File { len } => len,
         Answer::Unfinished { len, filled } => {
-            // A server replaces its own segment with the fetched one, and would lose what it has received beyond it.
+            // The server would replace its own segment with the fetched one, and lose any WAL that it has received
+            // beyond it.
             if let Some(fetched) = handles.last()
-                && has_own_copy(fetch, fetched, filled).map_err(lost)?
+                && has_own_copy(fetch, fetched, filled).map_err(retryable)?
             {
                 return Ok(false);
             }
             len
         }
         Answer::Absent => return Ok(false),
-        // It has tried for all that time itself.
+        // The agent has already retried for the whole timeout.
         Answer::Failed { why } => {
             return Err(Failed {
                 error: failure(&why),
@@ -148,11 +150,11 @@ async fn fetched(fetch: &Fetch, patience: Duration) -> std::result::Result<bool,
             });
         }
     };
-    let placed = match handles.pop() {
+    let installed = match handles.pop() {
         Some(handle) => place(File::from(handle), len, &fetch.path),
         None => Err(failure("it returned no file; restart it")),
     };
-    placed.map(|()| true).map_err(lost)
+    installed.map(|()| true).map_err(retryable)
 }
 
 /// Whether the server's `pg_wal` has this segment with at least the same WAL. The server reads it from there if it is not fetched.
@@ -164,12 +166,12 @@ fn has_own_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
     }
     let compare = || -> io::Result<bool> {
         let (own, fetched) = (File::open(&path)?, File::from(fetched.try_clone()?));
-        let (mut here, mut there) = (vec![0; COMPARED], vec![0; COMPARED]);
+        let (mut own_bytes, mut fetched_bytes) = (vec![0; COMPARED], vec![0; COMPARED]);
         for offset in (0..filled).step_by(COMPARED) {
             let len = usize::try_from(filled - offset).map_or(COMPARED, |left| left.min(COMPARED));
-            own.read_exact_at(&mut here[..len], offset)?;
-            fetched.read_exact_at(&mut there[..len], offset)?;
-            if here[..len] != there[..len] {
+            own.read_exact_at(&mut own_bytes[..len], offset)?;
+            fetched.read_exact_at(&mut fetched_bytes[..len], offset)?;
+            if own_bytes[..len] != fetched_bytes[..len] {
                 return Ok(false);
             }
         }
@@ -188,29 +190,29 @@ fn has_own_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
     }
 }
 
-/// Empty files without names, in the directory of that path: for the file and those that will be asked for next. None where the
-/// file system has no such files.
+/// Creates empty, unnamed files in the directory of `path`, for the requested file and for prefetching. Returns none if
+/// the file system does not support `O_TMPFILE`.
 fn blanks(path: &Path) -> Vec<OwnedFd> {
     let dir = match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),
     };
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    // As any new file: the server's mask says who else may read it.
+    // As for any new file, the server's umask decides who else may read it.
     let mode = Mode::from_raw_mode(0o666);
     let make = |_| rustix::fs::open(dir, flags, mode).ok();
     (0..HANDLES_MAX).map_while(make).collect()
 }
 
-/// Gives a file its name, or copies it where that cannot be.
+/// Links the file to `path`, or copies it if that is not possible.
 fn place(mut file: File, len: u64, path: &Path) -> Result<()> {
-    let about = file.metadata().map_err(AgentError::io("inspect", path))?;
-    if about.len() != len {
+    let metadata = file.metadata().map_err(AgentError::io("inspect", path))?;
+    if metadata.len() != len {
         return Err(failure("the returned file does not have the announced length"));
     }
-    // Only one of ours: a server reuses its segments.
-    let is_blank = about.nlink() == 0 && about.uid() == rustix::process::geteuid().as_raw();
-    if is_blank && named(&file, path).is_ok() {
+    // Link only a file that this user owns, because the server reuses its segment files.
+    let is_own_tmpfile = metadata.nlink() == 0 && metadata.uid() == rustix::process::geteuid().as_raw();
+    if is_own_tmpfile && named(&file, path).is_ok() {
         return Ok(());
     }
     let written = File::create(path).and_then(|mut out| io::copy(&mut file, &mut out));
@@ -224,24 +226,24 @@ fn place(mut file: File, len: u64, path: &Path) -> Result<()> {
     }
 }
 
-/// Fails where there is a file already.
+/// Links an unnamed file to `path`. Fails if the path exists.
 fn named(file: &File, path: &Path) -> rustix::io::Result<()> {
-    let open = format!("/proc/self/fd/{}", file.as_raw_fd());
-    rustix::fs::linkat(CWD, open, CWD, path, AtFlags::SYMLINK_FOLLOW)
+    let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    rustix::fs::linkat(CWD, fd_path, CWD, path, AtFlags::SYMLINK_FOLLOW)
 }
 
-async fn ask(socket: &Path, request: &Request, blanks: &[OwnedFd]) -> Result<(Answer, Vec<OwnedFd>)> {
+async fn ask(socket: &Path, request: &Request, tmpfiles: &[OwnedFd]) -> Result<(Answer, Vec<OwnedFd>)> {
     let connection = UnixStream::connect(socket).await.map_err(|error| {
         failure(&format!(
             "{}: {error}; check that the agent is running on this host with this `socket` in agent.toml",
             socket.display()
         ))
     })?;
-    let blanks: Vec<_> = blanks.iter().map(|blank| blank.as_fd()).collect();
-    send(&connection, request, &blanks).await?;
+    let tmpfiles: Vec<_> = tmpfiles.iter().map(|tmpfile| tmpfile.as_fd()).collect();
+    send(&connection, request, &tmpfiles).await?;
     let mut handles = Vec::new();
-    let answer = receive(&connection, &mut handles).await?;
-    Ok((answer, handles))
+    let response = receive(&connection, &mut handles).await?;
+    Ok((response, handles))
 }
 
 fn failure(why: &str) -> AgentError {
@@ -252,7 +254,7 @@ fn failure(why: &str) -> AgentError {
     }
 }
 
-/// Says on standard error, which servers write to their logs, what is wrong.
+/// Prints an error to standard error, which the server writes to its log, and returns `code`.
 fn told(error: &AgentError, code: u8) -> u8 {
     message!("holdfast-agent: {error}");
     code
@@ -275,18 +277,18 @@ mod tests {
         let path = dir.path().join("RECOVERYXLOG");
         let mut all = blanks(&path);
         assert_eq!(all.len(), HANDLES_MAX);
-        let blank = filled(File::from(all.pop().unwrap()));
-        let inode = blank.metadata().unwrap().ino();
-        place(blank, 7, &path).unwrap();
-        let about = fs::metadata(&path).unwrap();
-        assert_eq!((about.ino(), about.nlink()), (inode, 1));
+        let tmpfile = filled(File::from(all.pop().unwrap()));
+        let inode = tmpfile.metadata().unwrap().ino();
+        place(tmpfile, 7, &path).unwrap();
+        let metadata = fs::metadata(&path).unwrap();
+        assert_eq!((metadata.ino(), metadata.nlink()), (inode, 1));
 
-        // In the place of a longer one.
+        // An existing, longer file is replaced.
         fs::write(&path, b"what was there before").unwrap();
         place(filled(File::from(all.pop().unwrap())), 7, &path).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"segment");
 
-        // A file that has a name keeps it, and another file system's goes over whole.
+        // A file that has a name keeps it, and is copied. So is a file on another file system.
         let named = filled(
             File::options()
                 .read(true)
@@ -312,8 +314,8 @@ mod tests {
     fn a_file_of_another_length_than_was_said_is_not_placed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("RECOVERYXLOG");
-        let blank = filled(File::from(blanks(&path).pop().unwrap()));
-        assert!(place(blank, 8, &path).is_err());
+        let tmpfile = filled(File::from(blanks(&path).pop().unwrap()));
+        assert!(place(tmpfile, 8, &path).is_err());
         assert!(!path.exists());
     }
 }

@@ -1,4 +1,4 @@
-//! Files of a running server's `pg_wal`, reached by what a client says and checked for what they are.
+//! Opens and validates the files in a running server's `pg_wal`, at the location that a client specifies.
 
 use crate::{
     error::{AgentError, Result},
@@ -27,17 +27,17 @@ use std::{
 const CONTROL: &str = "global/pg_control";
 const STATUS: &str = "archive_status";
 const READY: &str = ".ready";
-/// Times that the control file is read while it does not match its checksum.
+/// Maximum number of attempts to read a control file whose checksum does not match.
 const TRIES: usize = 20;
-/// Between them.
+/// The pause between those attempts.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Longest `postmaster.pid` that is read.
+/// Maximum number of bytes read from `postmaster.pid`.
 const PID_FILE_MAX: u64 = 8192;
-/// Most segments from before a promotion that are looked for in the journal: the newest.
+/// Maximum number of segments from before a promotion that are looked up in the journal. The newest ones are chosen.
 const INHERITED_MAX: usize = 65_536;
 
-/// What `postmaster.pid` says; the default where there is none.
+/// The contents of `postmaster.pid`, or the default if there is no such file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Postmaster {
     pid: u32,
@@ -45,46 +45,46 @@ pub(super) struct Postmaster {
     pub is_stopping: bool,
 }
 
-/// The files that a server has ready for its archive.
+/// A summary of the files that a server has marked as ready for archiving.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Ready {
     pub files: u64,
-    /// As if all were segments.
+    /// Their size, assuming that all are segments.
     pub bytes: u64,
-    /// How long the first one has waited.
+    /// How long the oldest file has waited.
     pub age: Duration,
 }
 
-/// The data directory that a client named, and its WAL.
+/// The data directory that a client specified, and its WAL directory.
 pub(super) struct ClusterFiles {
-    /// The cluster.
+    /// The cluster's identity.
     pub cluster: Cluster,
-    /// Bytes of its segments.
+    /// The cluster's WAL segment size.
     pub size: SegmentSize,
-    /// Where the data directory is, as the client said, and whose client that was.
+    /// The data directory as the client specified it, and the client's UID.
     pub place: (PathBuf, u32),
-    /// The server that runs on it.
+    /// The server process that runs on the directory.
     pub postmaster: Postmaster,
-    /// The timeline that the server writes; none while it is in recovery.
+    /// The timeline that the server writes; `None` while it is in recovery.
     written_timeline: Option<TimelineId>,
     wal: OwnedFd,
     wal_path: PathBuf,
-    /// Files must belong to this user: nobody has the agent read what it may not read itself.
+    /// Files must belong to this user, so that a caller cannot make the agent read files that the caller cannot.
     owner: Option<u32>,
 }
 
-/// A file that may be kept.
+/// An open, validated file that can be archived.
 pub(super) struct Candidate {
-    /// What it is.
+    /// The file's name and kind.
     pub name: WalFile,
     /// Open for reading.
     pub file: File,
-    /// Bytes.
+    /// The file's length in bytes.
     pub len: u64,
     stamp: Stamp,
 }
 
-/// Tells a file from another one that came under its name.
+/// Distinguishes a file from a later one with the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stamp {
     inode: u64,
@@ -93,12 +93,12 @@ pub(super) struct Stamp {
 }
 
 impl Candidate {
-    /// What tells it from other files of its name.
+    /// The stamp that the file had when it was opened.
     pub fn stamp(&self) -> Stamp {
         self.stamp
     }
 
-    /// A file at a path, unchecked.
+    /// Opens a file without validating it.
     #[cfg(test)]
     pub fn of(name: WalFile, path: &Path) -> Self {
         let file = File::open(path).unwrap();
@@ -111,7 +111,7 @@ impl Candidate {
         }
     }
 
-    /// Whether it is still as it was when it was opened.
+    /// Whether the file is unchanged since it was opened.
     pub fn is_unchanged(&self) -> bool {
         rustix::fs::fstat(&self.file).is_ok_and(|stat| stamp(&stat) == self.stamp)
     }
@@ -154,12 +154,12 @@ fn stamp(stat: &rustix::fs::Stat) -> Stamp {
 }
 
 impl ClusterFiles {
-    /// Opens the directories of a cluster for a caller of that user.
+    /// Opens the directories of a cluster on behalf of the user `uid`.
     ///
     /// # Errors
-    /// `NotAllowed` for directories that `agent.toml` does not allow; `Io`; what is wrong with the control file.
+    /// `NotAllowed` for directories that `agent.toml` does not allow; `Io`; or an error for an invalid control file.
     pub fn open(data: &Path, uid: u32, allow: &[PathBuf]) -> Result<Self> {
-        let place = (data.to_owned(), uid);
+        let data_dir_and_uid = (data.to_owned(), uid);
         let (data_dir, data) = open_allowed(data, allow)?;
         let control = control_file(&data_dir, &data)?;
         let (wal, wal_path) = open_allowed(&data.join("pg_wal"), allow)?;
@@ -169,7 +169,7 @@ impl ClusterFiles {
                 version: control.version,
             },
             size: control.wal_segment_size,
-            place,
+            place: data_dir_and_uid,
             postmaster: postmaster(&data_dir).unwrap_or_default(),
             // Until the first checkpoint after a promotion, the control file names the previous timeline.
             written_timeline: (control.state == DbState::InProduction && control.recovery.min_lsn.is_zero())
@@ -180,10 +180,10 @@ impl ClusterFiles {
         })
     }
 
-    /// The name of the file at a path that the server gave: one in `pg_wal`, and of a kind that servers archive.
+    /// Parses the path that the server pushed. It must name an archivable kind of file in `pg_wal`.
     ///
     /// # Errors
-    /// `Invalid` for anything else.
+    /// `Invalid` for any other path.
     pub fn name_of(&self, data: &Path, path: &Path) -> Result<WalFile> {
         let name = path
             .file_name()
@@ -191,8 +191,8 @@ impl ClusterFiles {
             .unwrap_or_default();
         let name = WalFile::parse(name, self.size)?;
         let dir = data.join(path.parent().unwrap_or(Path::new("")));
-        let is_ours = dir.canonicalize().is_ok_and(|dir| dir == self.wal_path);
-        if !is_ours {
+        let is_in_wal_dir = dir.canonicalize().is_ok_and(|dir| dir == self.wal_path);
+        if !is_in_wal_dir {
             return Err(AgentError::Invalid(format!(
                 "{} is not in the server's WAL directory {}",
                 path.display(),
@@ -202,26 +202,26 @@ impl ClusterFiles {
         Ok(name)
     }
 
-    /// Opens a file and looks whether it is what its name says, of this cluster.
+    /// Opens a file, and checks that its content matches its name and this cluster.
     ///
     /// # Errors
-    /// `Io`, `NotAllowed` for files of other users, and what is wrong with it.
+    /// `Io`; `NotAllowed` for a file of another user; or an error for invalid content.
     pub fn candidate(&self, name: WalFile) -> Result<Candidate> {
         let text = name.to_string();
-        let shown = self.wal_path.join(&text);
+        let display_path = self.wal_path.join(&text);
         let file = open_beneath(&self.wal, Path::new(&text), OFlags::RDONLY | OFlags::NONBLOCK)
-            .map_err(AgentError::io("open", &shown))?;
-        let stat = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", &shown))?;
+            .map_err(AgentError::io("open", &display_path))?;
+        let stat = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", &display_path))?;
         if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
             return Err(AgentError::Invalid(format!(
                 "{} is not a regular file",
-                shown.display()
+                display_path.display()
             )));
         }
         if self.owner.is_some_and(|owner| owner != stat.st_uid) {
             return Err(AgentError::NotAllowed(format!(
                 "{} is not owned by the requesting user",
-                shown.display()
+                display_path.display()
             )));
         }
         let len = stat.st_size.cast_unsigned();
@@ -242,7 +242,7 @@ impl ClusterFiles {
             AgentError::Io { .. } => error,
             error => AgentError::Server {
                 action: "archive WAL",
-                message: format!("{}: {error}", shown.display()),
+                message: format!("{}: {error}", display_path.display()),
                 kind: error.kind(),
             },
         })?;
@@ -250,59 +250,61 @@ impl ClusterFiles {
     }
 
     fn check(&self, candidate: &Candidate) -> Result<()> {
-        let shown = || self.wal_path.join(candidate.name.to_string());
+        let display_path = || self.wal_path.join(candidate.name.to_string());
         match candidate.name {
             WalFile::Segment(segment) | WalFile::Partial(segment) => {
                 let mut head = [0; WAL_HEADER_LEN];
                 let read = candidate
                     .file
                     .read_at(&mut head, 0)
-                    .map_err(AgentError::io("read", &shown()))?;
+                    .map_err(AgentError::io("read", &display_path()))?;
                 let header = WalHeader::decode(head.get(..read).unwrap_or_default())?;
                 Ok(header.check(segment, candidate.len, &self.cluster)?)
             }
             WalFile::History(timeline) => self.history(timeline, candidate).map(|_| ()),
-            // A note for people, which may be empty after a crash of the server: kept as it is.
+            // A backup history file is only informational, and may be empty after a server crash. It is archived
+            // unchecked.
             WalFile::Backup { .. } => Ok(()),
         }
     }
 
     fn history(&self, timeline: TimelineId, candidate: &Candidate) -> Result<TimelineHistory> {
-        let shown = self.wal_path.join(candidate.name.to_string());
+        let display_path = self.wal_path.join(candidate.name.to_string());
         let mut bytes = vec![0; usize::try_from(candidate.len).unwrap_or(0)];
         candidate
             .file
             .read_exact_at(&mut bytes, 0)
-            .map_err(AgentError::io("read", &shown))?;
+            .map_err(AgentError::io("read", &display_path))?;
         Ok(TimelineHistory::parse(timeline, &bytes)?)
     }
 
-    /// Where the timeline of a segment was left in the middle of it, by the histories that the server has. It keeps them all.
+    /// Returns the positions inside a segment at which its timeline ended, according to the server's history files. A
+    /// server retains all of them.
     ///
     /// # Errors
-    /// When these cannot be read.
+    /// If the history files cannot be read.
     pub fn left_in(&self, segment: Segment) -> Result<BTreeSet<Lsn>> {
-        let failed = |error| AgentError::io("list", &self.wal_path)(error);
-        let mut left = BTreeSet::new();
-        for entry in rustix::fs::Dir::read_from(&self.wal).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
+        let list_error = |error| AgentError::io("list", &self.wal_path)(error);
+        let mut switch_points = BTreeSet::new();
+        for entry in rustix::fs::Dir::read_from(&self.wal).map_err(list_error)? {
+            let entry = entry.map_err(list_error)?;
             let name = entry.file_name().to_str().unwrap_or_default();
             let Ok(WalFile::History(timeline)) = WalFile::parse(name, self.size) else {
                 continue;
             };
             let history = match self.history_of(timeline) {
                 Err(error) if error.kind() == ErrorKind::Io => return Err(error),
-                // What is no history says nothing.
+                // Skip invalid history files.
                 Err(_) => continue,
                 Ok(history) => history,
             };
-            let is_here = |at: Lsn| segment.holds(at) && at > segment.start();
+            let is_inside = |at: Lsn| segment.holds(at) && at > segment.start();
             let branches = history.branches().iter();
-            let here =
-                branches.filter(|branch| branch.timeline == segment.timeline() && is_here(branch.left_at));
-            left.extend(here.map(|branch| branch.left_at));
+            let inside =
+                branches.filter(|branch| branch.timeline == segment.timeline() && is_inside(branch.left_at));
+            switch_points.extend(inside.map(|branch| branch.left_at));
         }
-        Ok(left)
+        Ok(switch_points)
     }
 
     /// The server's history of a timeline.
@@ -310,9 +312,9 @@ impl ClusterFiles {
         self.history(timeline, &self.candidate(WalFile::History(timeline))?)
     }
 
-    /// Segments of earlier timelines that the server has replayed to their end, oldest first.
+    /// Lists the segments of earlier timelines that the server has replayed to their end, oldest first.
     pub fn inherited(&self, history: &TimelineHistory) -> Result<Vec<WalFile>> {
-        let failed = |error| AgentError::io("list", &self.wal_path)(error);
+        let list_error = |error| AgentError::io("list", &self.wal_path)(error);
         let is_inherited = |segment: &Segment| {
             segment.timeline() < history.timeline()
                 && segment
@@ -320,8 +322,8 @@ impl ClusterFiles {
                     .is_some_and(|end| history.holds_until(segment.timeline(), end))
         };
         let mut found = BTreeSet::new();
-        for entry in rustix::fs::Dir::read_from(&self.wal).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
+        for entry in rustix::fs::Dir::read_from(&self.wal).map_err(list_error)? {
+            let entry = entry.map_err(list_error)?;
             let name = entry.file_name().to_str().unwrap_or_default();
             found.extend(Segment::parse(name, self.size).ok().filter(is_inherited));
             if found.len() > INHERITED_MAX {
@@ -331,12 +333,14 @@ impl ClusterFiles {
         Ok(found.into_iter().map(WalFile::Segment).collect())
     }
 
-    /// Whether a file is a segment that the server may have received or fetched. It finishes those that it writes itself.
+    /// Whether a file is a segment that the server may have received or fetched. Segments that it writes itself are
+    /// always finished.
     pub fn may_be_unfinished(&self, name: WalFile) -> bool {
         matches!(name, WalFile::Segment(segment) if self.written_timeline != Some(segment.timeline()))
     }
 
-    /// Whether a file is such a segment and ends early. A failure to read it is reported when it is archived.
+    /// Whether a file is a received or fetched segment that ends early. A read error is reported when the file is
+    /// archived.
     pub fn is_unfinished(&self, name: WalFile) -> bool {
         let WalFile::Segment(segment) = name else {
             return false;
@@ -347,24 +351,24 @@ impl ClusterFiles {
         self.may_be_unfinished(name) && self.candidate(name).is_ok_and(ends_early)
     }
 
-    /// Whether `wal_level` becomes minimal in a segment, or only on its first page.
-    pub fn becomes_minimal(&self, segment: Segment, is_whole: bool) -> Result<bool> {
+    /// Whether `wal_level` becomes minimal in a segment. Only the first page is scanned unless `scan_all` is set.
+    pub fn becomes_minimal(&self, segment: Segment, scan_all: bool) -> Result<bool> {
         let candidate = self.candidate(WalFile::Segment(segment))?;
-        let shown = self.wal_path.join(segment.to_string());
+        let display_path = self.wal_path.join(segment.to_string());
         let (mut scan, mut page) = (MinimalWalScan::default(), [0; PAGE_LEN]);
         for offset in (0..candidate.len).step_by(PAGE_LEN) {
             candidate
                 .file
                 .read_exact_at(&mut page, offset)
-                .map_err(AgentError::io("read", &shown))?;
-            if !scan.page(&page, segment.start().0 + offset) || !is_whole {
+                .map_err(AgentError::io("read", &display_path))?;
+            if !scan.page(&page, segment.start().0 + offset) || !scan_all {
                 break;
             }
         }
         Ok(scan.is_found())
     }
 
-    /// How many files the server has ready for its archive, and since when.
+    /// Counts the files that are ready for archiving, and finds the age of the oldest.
     pub fn ready_summary(&self) -> Ready {
         let Ok(dir) = open_beneath(&self.wal, Path::new(STATUS), OFlags::RDONLY | OFlags::DIRECTORY) else {
             return Ready::default();
@@ -372,7 +376,7 @@ impl ClusterFiles {
         let mut files = 0_u64;
         let entries = rustix::fs::Dir::read_from(&dir).into_iter().flatten().flatten();
         let ready = entries.filter(|entry| entry.file_name().to_bytes().ends_with(READY.as_bytes()));
-        // Names rise with time.
+        // The lowest name is the oldest.
         let first = ready
             .inspect(|_| files += 1)
             .min_by(|one, other| one.file_name().cmp(other.file_name()));
@@ -388,15 +392,15 @@ impl ClusterFiles {
         }
     }
 
-    /// What the server has ready beside that file, in the order in which it archives: at most `most`, histories first.
-    pub fn ready(&self, but: WalFile, most: usize) -> Vec<WalFile> {
+    /// Lists up to `limit` ready files other than `except`, in the server's archiving order: history files first.
+    pub fn ready(&self, except: WalFile, limit: usize) -> Vec<WalFile> {
         let Ok(dir) = open_beneath(&self.wal, Path::new(STATUS), OFlags::RDONLY | OFlags::DIRECTORY) else {
             return Vec::new();
         };
         let Ok(entries) = rustix::fs::Dir::read_from(&dir) else {
             return Vec::new();
         };
-        // The first names only, whatever lies there: after a long outage these are very many.
+        // Keep only the first names, because there can be very many after a long outage.
         let mut first: BTreeSet<(bool, String)> = BTreeSet::new();
         for entry in entries.flatten() {
             let name = Path::new(std::ffi::OsStr::from_bytes(entry.file_name().to_bytes()));
@@ -404,16 +408,16 @@ impl ClusterFiles {
                 continue;
             };
             first.insert((!name.ends_with(".history"), name.to_owned()));
-            if first.len() > most + 1 {
+            if first.len() > limit + 1 {
                 first.pop_last();
             }
         }
         let names = first
             .into_iter()
             .filter_map(|(_, name)| WalFile::parse(&name, self.size).ok());
-        // An unfinished segment is judged when the server pushes it.
-        let names = names.filter(|name| *name != but && !self.is_unfinished(*name));
-        names.take(most).collect()
+        // An unfinished segment is handled when the server pushes it.
+        let names = names.filter(|name| *name != except && !self.is_unfinished(*name));
+        names.take(limit).collect()
     }
 }
 
@@ -438,25 +442,27 @@ fn postmaster(data: &OwnedFd) -> Option<Postmaster> {
     })
 }
 
-fn control_file(data: &OwnedFd, shown: &Path) -> Result<ControlFile> {
-    let shown = shown.join(CONTROL);
+fn control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
+    let display_path = display_path.join(CONTROL);
     let mut tries = TRIES;
     loop {
-        // It may be anything that its owner put there: neither is it waited for, nor read if it is no file.
+        // The owner could have put anything at this path. Open it without blocking, and read it only if it is a regular
+        // file.
         let flags = OFlags::RDONLY | OFlags::NONBLOCK;
-        let file = open_beneath(data, Path::new(CONTROL), flags).map_err(AgentError::io("open", &shown))?;
-        let about = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", &shown))?;
-        if !rustix::fs::FileType::from_raw_mode(about.st_mode).is_file() {
+        let file =
+            open_beneath(data, Path::new(CONTROL), flags).map_err(AgentError::io("open", &display_path))?;
+        let stat = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", &display_path))?;
+        if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
             return Err(AgentError::Invalid(format!(
                 "{} is not a regular file",
-                shown.display()
+                display_path.display()
             )));
         }
         let mut bytes = Vec::with_capacity(CONTROL_FILE_LEN + 1);
         File::from(file)
             .take(CONTROL_FILE_LEN as u64 + 1)
             .read_to_end(&mut bytes)
-            .map_err(AgentError::io("read", &shown))?;
+            .map_err(AgentError::io("read", &display_path))?;
         match ControlFile::decode(&bytes) {
             Ok(control) => return Ok(control),
             Err(PgError::ChecksumWrong { .. }) if tries > 1 => {}

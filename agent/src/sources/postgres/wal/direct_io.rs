@@ -1,5 +1,5 @@
-//! A file that is written once, from its beginning, and synced: past the page cache, where its bytes would take the memory of
-//! what is read more often, and copying them there a fifth of all the work.
+//! Writes a file sequentially with direct I/O, for data that is written once and then synced. The page cache would
+//! evict more useful data, and copying into it would account for a fifth of the work.
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 use std::{
@@ -7,28 +7,29 @@ use std::{
     io::{self, Write as _},
 };
 
-/// Addresses, offsets and lengths that every disk takes.
+/// An alignment of addresses, offsets and lengths that every disk accepts.
 const ALIGNMENT: usize = 4096;
-/// Bytes of one write: beyond it a disk gets no faster.
+/// The size of one write. Larger writes are no faster.
 const PIECE: usize = 1 << 20;
-/// `f_type` of ext2, ext3 and ext4, and of XFS: where that is known to be as good as the usual way.
+/// The `f_type` of ext2, ext3 and ext4, and of XFS, where direct I/O is known to be as good as buffered I/O.
 const GOOD: [u64; 2] = [0xef53, 0x5846_5342];
 
-/// See the module. What a file system refuses goes through the cache as ever.
+/// A sequential writer that uses direct I/O. It falls back to buffered I/O if the file system refuses.
 pub(super) struct PastCache {
     file: File,
     is_direct: bool,
-    /// Longer than a piece, so that an aligned one fits in wherever it lies.
+    /// Longer than one block, so that it contains an aligned block at any address.
     buffer: Vec<u8>,
     len: usize,
 }
 
 impl PastCache {
-    /// Of an empty file.
+    /// Wraps an empty file.
     pub fn new(file: File) -> Self {
-        // The field's type is another on each architecture; these values fit all.
-        let kind = fstatfs(&file).map(|found| found.f_type as u64 & 0xffff_ffff);
-        let is_direct = kind.is_ok_and(|kind| GOOD.contains(&kind)) && set_direct(&file, true).is_ok();
+        // The field's type differs between architectures; these values fit in all of them.
+        let fs_type = fstatfs(&file).map(|stat| stat.f_type as u64 & 0xffff_ffff);
+        let is_direct =
+            fs_type.is_ok_and(|fs_type| GOOD.contains(&fs_type)) && set_direct(&file, true).is_ok();
         Self {
             file,
             is_direct,
@@ -37,18 +38,18 @@ impl PastCache {
         }
     }
 
-    /// Appends.
+    /// Appends bytes.
     ///
     /// # Errors
-    /// Those of writing.
+    /// If writing fails.
     pub fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while self.is_direct && !bytes.is_empty() {
             let len = self.len;
-            let room = &mut self.piece()[len..];
-            let taken = room.len().min(bytes.len());
-            room[..taken].copy_from_slice(&bytes[..taken]);
-            bytes = &bytes[taken..];
-            self.len += taken;
+            let free = &mut self.piece()[len..];
+            let count = free.len().min(bytes.len());
+            free[..count].copy_from_slice(&bytes[..count]);
+            bytes = &bytes[count..];
+            self.len += count;
             if self.len == PIECE {
                 self.flush()?;
             }
@@ -56,13 +57,13 @@ impl PastCache {
         self.file.write_all(bytes)
     }
 
-    /// The file, all of it written; not synced.
+    /// Writes the remaining bytes and returns the file, without syncing it.
     ///
     /// # Errors
-    /// Those of writing.
+    /// If writing fails.
     pub fn finish(mut self) -> io::Result<File> {
         if self.is_direct {
-            // What is left is no whole piece.
+            // The remainder is less than a full block.
             self.go_through_the_cache()?;
         }
         Ok(self.file)
@@ -72,7 +73,7 @@ impl PastCache {
         let mut file = self.file.try_clone()?;
         match file.write(self.piece()) {
             Ok(PIECE) => self.len = 0,
-            // The rest begins wherever it may.
+            // After a short write, the remainder may be unaligned.
             Ok(written) => {
                 self.piece().copy_within(written.., 0);
                 self.len -= written;
@@ -93,11 +94,12 @@ impl PastCache {
         file.write_all(&self.piece()[..len])
     }
 
-    /// The aligned piece of the buffer.
+    /// The aligned block within the buffer.
     fn piece(&mut self) -> &mut [u8] {
         self.buffer.resize(PIECE + ALIGNMENT, 0);
         let start = self.buffer.as_ptr().align_offset(ALIGNMENT);
-        // Never so for bytes, but documented as possible: then a write is refused, and done the usual way.
+        // `align_offset` is documented as fallible, although it never fails for bytes. The write would then be refused
+        // and fall back to buffered I/O.
         let start = if start > ALIGNMENT { 0 } else { start };
         &mut self.buffer[start..start + PIECE]
     }

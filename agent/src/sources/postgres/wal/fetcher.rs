@@ -1,4 +1,4 @@
-//! Files out of journals, for servers that recover: the one that is asked for, and those that will be asked for next.
+//! Fetches WAL files from journals for servers in recovery, and prefetches the segments that they will request next.
 
 use super::{
     protocol::HANDLES_MAX,
@@ -34,64 +34,64 @@ use std::{
 };
 use tokio::{sync::watch, time::Instant};
 
-/// Segments fetched before they are asked for: a server reads them faster than one after the other comes.
+/// Number of segments that are prefetched. A server replays them faster than they can be downloaded one at a time.
 const AHEAD: usize = HANDLES_MAX - 1;
-/// How long they are kept for a server that asks for nothing more: they take its disk's room.
+/// How long unrequested prefetched segments are kept. They occupy space on the server's disk.
 const AHEAD_KEPT: Duration = Duration::from_secs(120);
-/// Connections to the controllers.
+/// Number of connections to the controllers.
 const CONNECTIONS: usize = 2;
-/// Below the agent's state: files of servers that hand over no empty ones.
+/// The subdirectory of the agent's state for downloads whose client passed no temporary files.
 const DIR: &str = "wal-ahead";
-/// Pauses between tries while no controller answers: the first and the longest.
+/// The initial and the maximum pause between retries while no controller responds.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
-/// What is asked for.
+/// A request to fetch a file.
 pub(super) struct Wanted<'a> {
     /// The file's name.
     pub name: &'a str,
-    /// Who asks.
+    /// The client's UID.
     pub caller: u32,
-    /// How long it is tried.
+    /// How long to keep retrying.
     pub patience: Duration,
-    /// What may wait in a spool that nobody can ask counts as absent.
+    /// Treat a file as absent even if it may be in the spool of an unreachable agent.
     pub accept_loss: bool,
-    /// Where the file, and those after it, may be written.
+    /// The client's temporary files, for this file and the prefetched ones.
     pub blanks: Vec<Blank>,
 }
 
-/// What became of a request.
+/// The outcome of a fetch.
 #[derive(Debug)]
 pub(super) enum Found {
-    /// The catalog is sure that there is none.
+    /// The catalog confirms that the file does not exist.
     Absent,
-    /// The file, checked, from its beginning.
+    /// The verified file, positioned at its start.
     File {
-        /// Open for reading; it has no name.
+        /// An unnamed file, open for reading.
         file: Arc<File>,
-        /// Bytes.
+        /// The length in bytes.
         len: u64,
     },
     /// A streamed segment that is not finished, padded with zeros.
     Unfinished {
-        /// As above.
+        /// An unnamed file, open for reading.
         file: Arc<File>,
-        /// Bytes, including the padding.
+        /// The length in bytes, including the padding.
         len: u64,
-        /// Bytes of WAL.
+        /// The number of bytes of WAL.
         filled: u64,
     },
 }
 
-/// A file that is fetched before it is asked for. It goes with its last handle.
+/// A prefetched file. It is deleted when its last handle is closed.
 struct Ahead {
-    /// How that ended; none while it goes on.
+    /// `None` while the download runs; then the file, if it could be fetched.
     ended: watch::Receiver<Option<Option<Arc<File>>>>,
-    /// Whose file it was written into, if it is not ours. Nobody else gets it: its owner could still change it.
+    /// The owner, if the file is a client's. No other user may receive it, because its owner could still modify it.
     owner: Option<u32>,
     since: Instant,
 }
 
-/// Fetches files of journals.
+/// Fetches files from journals.
 pub(super) struct Fetcher {
     inner: Arc<Inner>,
 }
@@ -102,17 +102,17 @@ struct Inner {
     dir: PathBuf,
     connections: tokio::sync::Mutex<Option<Vec<Connection>>>,
     ahead: Mutex<HashMap<(SourceRef, String), Ahead>>,
-    /// Held while a tail is in memory.
+    /// Held while a stream tail is in memory.
     streaming: tokio::sync::Mutex<()>,
-    /// Numbers files of this process.
+    /// Generates unique names for this process's temporary files.
     made: AtomicU64,
 }
 
 impl Fetcher {
-    /// Forgets what earlier processes fetched ahead.
+    /// Creates a fetcher, and deletes the files that earlier processes prefetched.
     ///
     /// # Errors
-    /// When the directory cannot be made.
+    /// If the directory cannot be created.
     pub fn new(state: Arc<State>, tls: ClientTls) -> Result<Self> {
         let dir = state.dir().join(DIR);
         match fs::remove_dir_all(&dir) {
@@ -136,28 +136,28 @@ impl Fetcher {
         })
     }
 
-    /// A file of a source's journal; tries until `patience` is over, except where trying cannot help.
+    /// Fetches a file from a source's journal, retrying transient errors until the request's timeout.
     ///
     /// # Errors
-    /// When no controller answered for all that time; when the file is damaged; when the source is not ours to read.
-    pub async fn fetch(&self, source: &SourceRef, wanted: Wanted<'_>) -> Result<Found> {
+    /// If no controller responds in that time, the file is damaged, or this agent may not read the source.
+    pub async fn fetch(&self, source: &SourceRef, request: Wanted<'_>) -> Result<Found> {
         let Wanted {
             name,
             caller,
-            patience,
+            patience: timeout,
             accept_loss,
-            mut blanks,
-        } = wanted;
-        let deadline = Instant::now() + patience;
+            blanks: mut tmpfiles,
+        } = request;
+        let deadline = Instant::now() + timeout;
         if let Some(found) = self.was_ahead(source, name, deadline, caller).await {
-            self.go_ahead(source, name, &found, blanks);
+            self.go_ahead(source, name, &found, tmpfiles);
             return Ok(found);
         }
         let mut pause = PAUSE.0;
         loop {
-            let error = match self.inner.fetch(source, name, accept_loss, blanks.pop()).await {
+            let error = match self.inner.fetch(source, name, accept_loss, tmpfiles.pop()).await {
                 Ok(found) => {
-                    self.go_ahead(source, name, &found, blanks);
+                    self.go_ahead(source, name, &found, tmpfiles);
                     return Ok(found);
                 }
                 Err(error) => error,
@@ -172,13 +172,13 @@ impl Fetcher {
         }
     }
 
-    /// What was fetched ahead for a server that asks no more goes.
+    /// Drops the prefetched files that were not requested in time.
     pub fn forget_what_nobody_wants(&self) {
-        let mut ahead = self.inner.ahead.lock();
-        ahead.retain(|_, ahead| ahead.since.elapsed() < AHEAD_KEPT);
+        let mut prefetched = self.inner.ahead.lock();
+        prefetched.retain(|_, prefetched| prefetched.since.elapsed() < AHEAD_KEPT);
     }
 
-    /// The file, if it was fetched ahead or just is.
+    /// Takes a prefetched file, and waits for its download if that is still running.
     async fn was_ahead(
         &self,
         source: &SourceRef,
@@ -187,51 +187,51 @@ impl Fetcher {
         caller: u32,
     ) -> Option<Found> {
         let key = (source.clone(), name.to_owned());
-        let mut ahead = self.inner.ahead.lock().remove(&key)?;
-        if ahead.owner.is_some_and(|owner| owner != caller) {
+        let mut prefetch = self.inner.ahead.lock().remove(&key)?;
+        if prefetch.owner.is_some_and(|owner| owner != caller) {
             return None;
         }
-        let waited = tokio::time::timeout_at(deadline, ahead.ended.wait_for(Option::is_some)).await;
+        let waited = tokio::time::timeout_at(deadline, prefetch.ended.wait_for(Option::is_some)).await;
         let file = waited.ok()?.ok()?.clone()??;
         let len = file.metadata().ok()?.len();
         Some(Found::File { file, len })
     }
 
-    /// Begins to fetch the segments after that one. What was fetched ahead elsewhere goes.
-    fn go_ahead(&self, source: &SourceRef, name: &str, found: &Found, mut blanks: Vec<Blank>) {
+    /// Starts prefetching the segments after `name`, and drops the source's other prefetched files.
+    fn go_ahead(&self, source: &SourceRef, name: &str, found: &Found, mut tmpfiles: Vec<Blank>) {
         let next = match found {
             Found::File { len, .. } => following(name, *len),
             Found::Absent | Found::Unfinished { .. } => Vec::new(),
         };
-        let mut ahead = self.inner.ahead.lock();
-        ahead.retain(|(of, name), _| of != source || next.contains(name));
+        let mut prefetches = self.inner.ahead.lock();
+        prefetches.retain(|(prefetch_source, name), _| prefetch_source != source || next.contains(name));
         for name in next {
             let key = (source.clone(), name.clone());
-            if ahead.contains_key(&key) {
+            if prefetches.contains_key(&key) {
                 continue;
             }
-            let blank = blanks.pop();
-            let (tell, ended) = watch::channel(None);
-            let begun = Ahead {
-                ended,
-                owner: blank.as_ref().map(Blank::owner),
+            let tmpfile = tmpfiles.pop();
+            let (sender, result) = watch::channel(None);
+            let prefetch = Ahead {
+                ended: result,
+                owner: tmpfile.as_ref().map(Blank::owner),
                 since: Instant::now(),
             };
-            ahead.insert(key, begun);
+            prefetches.insert(key, prefetch);
             let (inner, source) = (Arc::clone(&self.inner), source.clone());
             tokio::spawn(async move {
-                let fetched = inner.fetch_ahead(&source, &name, blank).await;
+                let fetched = inner.fetch_ahead(&source, &name, tmpfile).await;
                 if let Err(error) = &fetched {
                     tracing::debug!(%error, %source, name, "cannot prefetch WAL");
                 }
-                // Where nobody wants it any more, it goes.
-                let _ = tell.send(Some(fetched.ok().flatten()));
+                // If the entry has been dropped meanwhile, the file is discarded.
+                let _ = sender.send(Some(fetched.ok().flatten()));
             });
         }
     }
 }
 
-/// Names of the segments after that one; none after what is no segment.
+/// The names of the segments that follow `name`; empty if it is not a segment.
 fn following(name: &str, len: u64) -> Vec<String> {
     let Some(first) = SegmentSize::new(len)
         .ok()
@@ -249,26 +249,26 @@ impl Inner {
         source: &SourceRef,
         name: &str,
         accept_loss: bool,
-        blank: Option<Blank>,
+        tmpfile: Option<Blank>,
     ) -> Result<Found> {
         let Some(file) = self.locate(source, name, accept_loss).await? else {
-            return self.fetch_streamed(source, name, accept_loss, blank).await;
+            return self.fetch_streamed(source, name, accept_loss, tmpfile).await;
         };
         tracing::debug!(target: "holdfast::phase", phase = "wal-fetch");
         let len = file.len;
-        let file = self.download(source, &file, blank).await?;
+        let file = self.download(source, &file, tmpfile).await?;
         Ok(Found::File { file, len })
     }
 
-    /// A segment that is not archived, from its stream.
+    /// Fetches a segment that is not archived from its stream.
     async fn fetch_streamed(
         &self,
         source: &SourceRef,
         name: &str,
         accept_loss: bool,
-        blank: Option<Blank>,
+        tmpfile: Option<Blank>,
     ) -> Result<Found> {
-        let _turn = self.streaming.lock().await;
+        let _guard = self.streaming.lock().await;
         let streams = Streams {
             state: &self.state,
             connections: self.connections().await?,
@@ -277,11 +277,11 @@ impl Inner {
         match streams.find(name, accept_loss).await? {
             Lookup::Absent => Ok(Found::Absent),
             Lookup::Finished(found) => Ok(Found::File {
-                file: self.download(source, &found, blank).await?,
+                file: self.download(source, &found, tmpfile).await?,
                 len: found.len,
             }),
             Lookup::Streamed(journal, streamed) => {
-                let (out, file) = self.destination(blank)?;
+                let (out, file) = self.destination(tmpfile)?;
                 journal.write_segment(streamed, out).await.map_err(lift)?;
                 (&*file)
                     .rewind()
@@ -292,12 +292,12 @@ impl Inner {
         }
     }
 
-    /// An empty file: a handle for writing it, and one for the client.
-    fn destination(&self, blank: Option<Blank>) -> Result<(Arc<File>, Arc<File>)> {
-        Ok(match blank {
-            Some(blank) => {
-                let theirs = Arc::new(blank.into_file());
-                (Arc::clone(&theirs), theirs)
+    /// Returns two handles of an empty file: one for writing, and one for the client.
+    fn destination(&self, tmpfile: Option<Blank>) -> Result<(Arc<File>, Arc<File>)> {
+        Ok(match tmpfile {
+            Some(tmpfile) => {
+                let client_file = Arc::new(tmpfile.into_file());
+                (Arc::clone(&client_file), client_file)
             }
             None => {
                 let number = self.made.fetch_add(1, Ordering::Relaxed);
@@ -307,27 +307,28 @@ impl Inner {
         })
     }
 
-    /// A file that nobody has asked for yet, if the journal has it. Unfinished segments are never prefetched: they may still grow.
+    /// Prefetches a file if the journal has it. Unfinished segments are never prefetched, because they may still grow.
     async fn fetch_ahead(
         &self,
         source: &SourceRef,
         name: &str,
-        blank: Option<Blank>,
+        tmpfile: Option<Blank>,
     ) -> Result<Option<Arc<File>>> {
         let Some(file) = self.locate(source, name, true).await? else {
             return Ok(None);
         };
-        let is_theirs = blank.is_some();
-        let brought = self.download(source, &file, blank).await?;
-        if is_theirs {
-            // Servers wait until a segment is on the disk: it had better be by then. What cannot be synced is fetched again.
-            let file = Arc::clone(&brought);
+        let is_client_file = tmpfile.is_some();
+        let downloaded = self.download(source, &file, tmpfile).await?;
+        if is_client_file {
+            // The server waits until a segment is on disk, so sync it in advance. If the sync fails, the file is
+            // fetched again.
+            let file = Arc::clone(&downloaded);
             tokio::task::spawn_blocking(move || file.sync_data())
                 .await
                 .map_err(|error| AgentError::Internal(error.to_string()))?
                 .map_err(|error| AgentError::io("sync", name.as_ref())(error))?;
         }
-        Ok(Some(brought))
+        Ok(Some(downloaded))
     }
 
     async fn connections(&self) -> Result<Vec<Connection>> {
@@ -336,12 +337,12 @@ impl Inner {
             return Ok(connections.clone());
         }
         let addresses = &self.state.addresses;
-        let made = connect_pool(addresses, &self.tls, &ConnectOptions::default(), CONNECTIONS).await?;
-        Ok(connections.insert(made).clone())
+        let pool = connect_pool(addresses, &self.tls, &ConnectOptions::default(), CONNECTIONS).await?;
+        Ok(connections.insert(pool).clone())
     }
 
-    /// What the journal says of a name now. 'None' is the catalog's own word, agreed upon at this moment; and unless loss is
-    /// accepted, the word of each agent whose spool may hold more.
+    /// Looks up a name in the journal. `None` is authoritative: it reflects the catalog's current state and, unless
+    /// `accept_loss` is set, every agent whose spool may hold more WAL.
     async fn locate(&self, source: &SourceRef, name: &str, accept_loss: bool) -> Result<Option<JournalFile>> {
         if name.is_empty() || name.len() > limits::JOURNAL_NAME_MAX {
             return Err(AgentError::Invalid(format!(
@@ -354,23 +355,23 @@ impl Inner {
             with_tails: !accept_loss,
         };
         let connection = self.connections().await?.swap_remove(0);
-        let answer = data_client(connection)
+        let response = data_client(connection)
             .find_journal(request)
             .await
             .map_err(Fault::from)?
             .into_inner();
-        if let (true, Some(tail)) = (answer.files.is_empty(), answer.tails.first()) {
+        if let (true, Some(spool)) = (response.files.is_empty(), response.tails.first()) {
             return Err(AgentError::Server {
                 action: "fetch WAL",
                 message: format!(
                     "{name} is not archived, but may be at agent {}: {}. Start that agent, or pass --accept-loss \
                      to `wal fetch` to recover without its WAL",
-                    tail.agent, tail.why
+                    spool.agent, spool.why
                 ),
                 kind: ErrorKind::Unavailable,
             });
         }
-        match answer.files.into_iter().next() {
+        match response.files.into_iter().next() {
             Some(file) if file.name != name => Err(AgentError::Internal(
                 "the controllers returned a different file name".into(),
             )),
@@ -378,27 +379,27 @@ impl Inner {
         }
     }
 
-    /// Brings a file into an empty one, or one of ours; every chunk of it is checked.
+    /// Downloads a file into the client's temporary file, or else into one of the agent's. Every chunk is verified.
     async fn download(
         &self,
         source: &SourceRef,
         file: &JournalFile,
-        blank: Option<Blank>,
+        tmpfile: Option<Blank>,
     ) -> Result<Arc<File>> {
         let connections = self.connections().await?;
-        let (out, given) = self.destination(blank)?;
+        let (out, client_handle) = self.destination(tmpfile)?;
         bring(&self.state, connections, source, file, out).await?;
-        (&*given)
+        (&*client_handle)
             .rewind()
             .map_err(|error| AgentError::io("rewind", file.name.as_ref())(error))?;
-        Ok(given)
+        Ok(client_handle)
     }
 }
 
-/// Writes a file of a source's journal into an empty one; every chunk of it is checked.
+/// Downloads a file of a source's journal into the empty file `out`. Every chunk is verified.
 ///
 /// # Errors
-/// When no controller answers; when the file is damaged, or not of that journal.
+/// If no controller responds, or the file is damaged or belongs to another journal.
 pub(super) async fn bring(
     state: &State,
     connections: Vec<Connection>,
@@ -414,7 +415,7 @@ pub(super) async fn bring(
     let blobs = GrpcSource::new(connections, state.membership.vault).map_err(lift)?;
     let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&state.keys)).map_err(lift)?;
     let clear = &opened.root().clear;
-    // The page itself says of what it is: nobody can hand us another source's WAL under this name.
+    // The page names its own source, so that another source's WAL cannot be substituted under this name.
     if !clear.is_journal || clear.source != *source || clear.snapshot != page {
         return Err(AgentError::Remote(Fault::new(
             ErrorKind::Corrupt,

@@ -1,8 +1,8 @@
-//! What clients and the agent say to each other over the socket: a line of JSON each, and handles of open files beside it.
+//! The protocol of the WAL socket. Each message is one line of JSON, optionally accompanied by file descriptors.
 //!
-//! A file that is fetched goes over as a handle, so that none of its bytes passes through the socket. The client hands over
-//! empty files without a name first, made where the wanted one belongs: what the agent writes into one of them only needs its
-//! name then.
+//! A fetched file is passed as a descriptor, so that none of its bytes go through the socket. The client first passes
+//! empty, unnamed files that it created in the destination directory. Once the agent has filled one, the client only
+//! has to link it.
 
 use crate::error::{AgentError, Result};
 use rustix::net::{
@@ -21,70 +21,70 @@ use tokio::{
     net::UnixStream,
 };
 
-/// Longest line: two paths, or an error's text.
+/// Maximum length of a line, which holds two paths or an error message.
 const LINE_MAX: usize = 16 * 1024;
-/// Bytes that are received at a time: nearly all lines are shorter.
+/// The size of one read. Nearly all lines are shorter.
 const BUFFER: usize = 4096;
-/// Most handles beside a line: one for the file, and those for what is fetched ahead.
+/// Maximum number of descriptors per message: one for the requested file, and the rest for prefetching.
 pub(super) const HANDLES_MAX: usize = 5;
-/// Longest error that is told.
+/// Maximum length of an error message in a response.
 pub(super) const TEXT_MAX: usize = 1000;
 
-/// What a client asks.
+/// A client's request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) enum Request {
-    /// Keep a file.
+    /// Archives a file.
     Push {
-        /// Name of the source on this agent.
+        /// The name of the source on this agent.
         source: String,
-        /// The server's data directory: where it runs its commands.
+        /// The server's data directory, which is the working directory of its commands.
         data: PathBuf,
         /// The file, absolute or relative to the data directory.
         path: PathBuf,
     },
-    /// Give a file.
+    /// Fetches a file.
     Fetch {
-        /// Name of the source: `NAME` on this agent, or `AGENT/NAME`.
+        /// The name of the source: `NAME` on this agent, or `AGENT/NAME`.
         source: String,
         /// The file's name.
         name: String,
-        /// How long to try, in milliseconds.
+        /// How long to keep retrying, in milliseconds.
         patience_ms: u64,
-        /// Absent is absent, also where an agent may hold it that cannot be asked.
+        /// Report a file as absent even if an unreachable agent may have it.
         #[serde(default)]
         accept_loss: bool,
     },
 }
 
-/// What it is answered.
+/// The agent's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) enum Answer {
-    /// It is kept.
+    /// The file is archived.
     Kept,
-    /// Here is a handle of the file, at its beginning.
+    /// The file's descriptor is attached, positioned at the start.
     File {
-        /// Bytes.
+        /// The length in bytes.
         len: u64,
     },
-    /// Here is a handle of an unfinished segment, padded with zeros.
+    /// The descriptor of an unfinished, zero-padded segment is attached.
     Unfinished {
-        /// Bytes, including the padding.
+        /// The length in bytes, including the padding.
         len: u64,
-        /// Bytes of WAL.
+        /// The number of bytes of WAL.
         filled: u64,
     },
-    /// The catalog is sure that there is no such file.
+    /// The catalog confirms that the file does not exist.
     Absent,
-    /// It could not be done.
+    /// The request failed.
     Failed {
-        /// Why, and what to do.
+        /// The reason and the remedy.
         why: String,
     },
 }
 
-/// Sends one line, and handles with it.
+/// Sends one message with attached descriptors.
 pub(super) async fn send<T: Serialize>(
     out: &UnixStream,
     message: &T,
@@ -92,14 +92,14 @@ pub(super) async fn send<T: Serialize>(
 ) -> Result<()> {
     let mut line = serde_json::to_vec(message).map_err(|error| AgentError::Internal(error.to_string()))?;
     line.push(b'\n');
-    let (mut left, mut handles) = (&line[..], handles);
-    while !left.is_empty() {
+    let (mut remaining, mut handles) = (&line[..], handles);
+    while !remaining.is_empty() {
         let sent = out
-            .async_io(Interest::WRITABLE, || send_some(out, left, handles))
+            .async_io(Interest::WRITABLE, || send_some(out, remaining, handles))
             .await
             .map_err(|error| broken(&format!("the connection was closed ({error})")))?;
-        // They went with the first byte.
-        (left, handles) = (&left[sent..], &[]);
+        // The descriptors were sent with the first byte.
+        (remaining, handles) = (&remaining[sent..], &[]);
     }
     Ok(())
 }
@@ -107,7 +107,7 @@ pub(super) async fn send<T: Serialize>(
 fn send_some(out: &UnixStream, bytes: &[u8], handles: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(HANDLES_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    // The space has some more, for alignment.
+    // Check the count explicitly, because alignment leaves spare space in the buffer.
     let is_too_many = handles.len() > HANDLES_MAX;
     if is_too_many || !(handles.is_empty() || control.push(SendAncillaryMessage::ScmRights(handles))) {
         return Err(io::Error::other("too many file descriptors for one message"));
@@ -120,8 +120,8 @@ fn send_some(out: &UnixStream, bytes: &[u8], handles: &[BorrowedFd<'_>]) -> io::
     )?)
 }
 
-/// Receives one line, and handles with it; both are bounded. The handles are the caller's to close, also after an error: it may
-/// have to wait for that.
+/// Receives one message and its descriptors, both bounded in size. The caller must close the descriptors, even after an
+/// error, and closing them may block.
 pub(super) async fn receive<T: DeserializeOwned>(
     input: &UnixStream,
     handles: &mut Vec<OwnedFd>,
@@ -153,20 +153,20 @@ pub(super) async fn receive<T: DeserializeOwned>(
     serde_json::from_slice(&line[..end]).map_err(|error| broken(&format!("invalid message ({error})")))
 }
 
-/// Ends when the other end is gone, or says more than it should: a client that has asked only waits.
+/// Returns when the peer disconnects or sends more data. A client must only wait after sending its request.
 pub(super) async fn hung_up(connection: &UnixStream) {
     loop {
-        let said = match connection.readable().await {
+        let read = match connection.readable().await {
             Ok(()) => connection.try_read(&mut [0]),
             Err(_) => return,
         };
-        if !said.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+        if !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             return;
         }
     }
 }
 
-/// Lets somebody say a line that is of no interest. Handles beside it are never ours: the kernel closes them.
+/// Reads and discards one line. The kernel closes any attached descriptors, so this process never receives them.
 pub(super) async fn pass_over(input: &mut UnixStream) -> Result<()> {
     let mut buffer = [0; BUFFER];
     for _ in 0..=LINE_MAX / BUFFER {
@@ -218,13 +218,13 @@ mod tests {
         let (mut from, to) = UnixStream::pair().unwrap();
         let bytes = bytes.to_vec();
         let sent = tokio::spawn(async move {
-            // Who has heard enough hangs up.
+            // The receiver may disconnect before it has read everything.
             let _ = from.write_all(&bytes).await;
         });
-        let heard = receive(&to, &mut Vec::new()).await;
+        let received = receive(&to, &mut Vec::new()).await;
         drop(to);
         sent.await.unwrap();
-        heard
+        received
     }
 
     #[tokio::test]
@@ -237,15 +237,15 @@ mod tests {
         let (from, to) = UnixStream::pair().unwrap();
         send(&from, &request, &[]).await.unwrap();
         assert_eq!(receive::<Request>(&to, &mut Vec::new()).await.unwrap(), request);
-        for answer in [
+        for response in [
             Answer::Kept,
             Answer::File { len: 3 },
             Answer::Absent,
             Answer::Failed { why: "a\nb".into() },
         ] {
             let (from, to) = UnixStream::pair().unwrap();
-            send(&from, &answer, &[]).await.unwrap();
-            assert_eq!(receive::<Answer>(&to, &mut Vec::new()).await.unwrap(), answer);
+            send(&from, &response, &[]).await.unwrap();
+            assert_eq!(receive::<Answer>(&to, &mut Vec::new()).await.unwrap(), response);
         }
     }
 
@@ -271,7 +271,7 @@ mod tests {
         send(&from, &Answer::Kept, &many[1..]).await.unwrap();
         receive::<Answer>(&to, &mut handles).await.unwrap();
         assert_eq!(handles.len(), HANDLES_MAX);
-        // A line in two parts, with handles beside each.
+        // The limit also applies to a line in two parts, with descriptors attached to each.
         for part in [&b"\"kept"[..], b"\"\n"] {
             send_some(&from, part, &many[..3]).unwrap();
         }
@@ -300,7 +300,7 @@ mod tests {
         send(&from, &Answer::Kept, &[write.as_fd()]).await.unwrap();
         drop(write);
         pass_over(&mut to).await.unwrap();
-        // It ends, because nobody holds the other end any more.
+        // The pipe is at end of file, because its write end has been closed everywhere.
         assert_eq!(read.read(&mut [0]).unwrap(), 0);
         from.try_write(&[b'x'; 2 * LINE_MAX]).unwrap();
         pass_over(&mut to).await.unwrap();
@@ -311,10 +311,10 @@ mod tests {
         let (from, to) = UnixStream::pair().unwrap();
         send(&from, &Answer::Kept, &[]).await.unwrap();
         receive::<Answer>(&to, &mut Vec::new()).await.unwrap();
-        let gone = hung_up(&to);
-        tokio::pin!(gone);
-        assert!(futures::poll!(&mut gone).is_pending());
+        let hangup = hung_up(&to);
+        tokio::pin!(hangup);
+        assert!(futures::poll!(&mut hangup).is_pending());
         drop(from);
-        gone.await;
+        hangup.await;
     }
 }

@@ -1,31 +1,32 @@
-//! Places for requests: so many for each user, so that none takes those of others.
+//! Limits the number of concurrent requests per user, so that no user can starve the others.
 
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// See the module. There are as many users as `agent.toml` names.
+/// One semaphore per user. The number of users is bounded by `agent.toml`.
 pub(super) struct Places {
     most: usize,
     users: Mutex<BTreeMap<u32, Arc<Semaphore>>>,
 }
 
 impl Places {
-    /// So many for each user.
-    pub fn new(most: usize) -> Self {
+    /// Allows `per_user` concurrent requests for each user.
+    pub fn new(per_user: usize) -> Self {
         Self {
-            most,
+            most: per_user,
             users: Mutex::default(),
         }
     }
 
-    /// A place for a request of that user, until it is dropped; none if all of them are taken.
+    /// Reserves a slot for a user's request until the permit is dropped. Returns `None` if all of the user's slots are
+    /// in use.
     pub fn take(&self, user: u32) -> Option<OwnedSemaphorePermit> {
         let mut users = self.users.lock();
-        let places = users
+        let slots = users
             .entry(user)
             .or_insert_with(|| Arc::new(Semaphore::new(self.most)));
-        Arc::clone(places).try_acquire_owned().ok()
+        Arc::clone(slots).try_acquire_owned().ok()
     }
 }
 
@@ -35,11 +36,11 @@ mod tests {
 
     #[test]
     fn one_user_takes_no_place_of_another() {
-        let places = Places::new(2);
-        let taken = [places.take(1), places.take(1)];
-        assert!(taken.iter().all(Option::is_some) && places.take(1).is_none());
-        assert!(places.take(2).is_some());
-        drop(taken);
-        assert!(places.take(1).is_some());
+        let slots = Places::new(2);
+        let permits = [slots.take(1), slots.take(1)];
+        assert!(permits.iter().all(Option::is_some) && slots.take(1).is_none());
+        assert!(slots.take(2).is_some());
+        drop(permits);
+        assert!(slots.take(1).is_some());
     }
 }

@@ -1,4 +1,5 @@
-//! The agent's end of the socket: who may ask is asked of the kernel, one request a connection.
+//! The agent's end of the WAL socket. Each connection carries one request, and the caller is identified by its peer
+//! credentials.
 
 use super::{
     archives::Archives,
@@ -36,37 +37,37 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Requests of one user that are answered side by side. Servers archive one file at a time, and clients that get no answer ask
-/// again.
+/// Maximum number of concurrent requests per user. A server archives one file at a time, and a client that gets no
+/// response retries.
 const REQUESTS_MAX: usize = 64;
-/// Refusals that are told side by side to users whom no section names.
+/// Maximum number of concurrent refusals to users that no section of `agent.toml` names.
 const REFUSED_MAX: usize = 8;
-/// Longest that one of these may take.
+/// Timeout for sending one such refusal.
 const REFUSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Characters of a source's name, as a client gave it, that are logged.
+/// Maximum number of characters logged from a client-supplied source name.
 const NAME_LOGGED: usize = 130;
-/// Longest wait for what a client asks.
+/// Timeout for receiving a client's request.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest that a file is tried to be fetched for one request. Who wants to wait longer asks again.
+/// Maximum time for which one fetch request is retried. A client that wants to wait longer repeats the request.
 const PATIENCE_MAX: Duration = Duration::from_secs(600);
-/// Longest that a push may take before the server is told to try again.
+/// Timeout for a push, after which the server is told to retry.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often sessions are looked at that nothing is appended to.
+/// How often idle journal sessions and expired prefetches are cleaned up.
 const IDLE_CHECK: Duration = Duration::from_secs(10);
-/// Longest wait for the socket to be closed.
+/// Timeout for closing the socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The socket's service.
+/// Handles the requests on the socket.
 struct Service {
     state: Arc<State>,
     archives: Archives,
     fetcher: Fetcher,
 }
 
-/// Listens at `socket` until told to stop.
+/// Listens on `socket` until `stop` is cancelled.
 ///
 /// # Errors
-/// When the socket cannot be made, or another agent listens there.
+/// If the socket cannot be created, or another agent is listening on it.
 pub fn serve(
     socket: &Path,
     state: Arc<State>,
@@ -92,7 +93,7 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// Does not listen yet.
+    /// Creates a socket that is not listening yet.
     pub fn new(state: Arc<State>, tls: ClientTls, archives: Archives, stop: CancellationToken) -> Self {
         Self {
             state,
@@ -104,7 +105,7 @@ impl Socket {
         }
     }
 
-    /// Where it listens.
+    /// The path on which it is listening, if any.
     pub fn path(&self) -> Option<PathBuf> {
         self.listening.as_ref().map(|(path, ..)| path.clone())
     }
@@ -149,7 +150,7 @@ fn listen(socket: &Path) -> Result<UnixListener> {
     if let Some(dir) = socket.parent() {
         holdfast_core::make_shared_dir(dir, 0o755).map_err(AgentError::io("create", dir))?;
     }
-    if fs::symlink_metadata(socket).is_ok_and(|about| about.file_type().is_socket()) {
+    if fs::symlink_metadata(socket).is_ok_and(|metadata| metadata.file_type().is_socket()) {
         if std::os::unix::net::UnixStream::connect(socket).is_ok() {
             return Err(AgentError::Invalid(format!(
                 "another process is listening at {}; stop it, or set another `socket` in agent.toml",
@@ -159,7 +160,7 @@ fn listen(socket: &Path) -> Result<UnixListener> {
         fs::remove_file(socket).map_err(AgentError::io("remove", socket))?;
     }
     let listener = UnixListener::bind(socket).map_err(AgentError::io("listen at", socket))?;
-    // Everybody may connect; who may ask for what is decided by the kernel's word on who that is.
+    // Any user may connect. Requests are authorised by the peer credentials.
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666))
         .map_err(AgentError::io("set the permissions of", socket))?;
     Ok(listener)
@@ -190,8 +191,8 @@ impl Service {
     }
 
     async fn run(self: Arc<Self>, listener: UnixListener, stop: CancellationToken) {
-        let places = Places::new(REQUESTS_MAX);
-        let others = Arc::new(Semaphore::new(REFUSED_MAX));
+        let slots = Places::new(REQUESTS_MAX);
+        let refusal_slots = Arc::new(Semaphore::new(REFUSED_MAX));
         let mut idle = tokio::time::interval(IDLE_CHECK);
         loop {
             let connection = tokio::select! {
@@ -217,16 +218,17 @@ impl Service {
                 }
             };
             if !self.is_named(caller) {
-                // In places of their own, so that they keep nobody waiting; and if these are taken, without an answer.
-                if let Ok(place) = Arc::clone(&others).try_acquire_owned() {
+                // Unknown users have separate slots, so that they cannot delay others. If all are in use, the
+                // connection is dropped.
+                if let Ok(permit) = Arc::clone(&refusal_slots).try_acquire_owned() {
                     tokio::spawn(async move {
                         let _ = tokio::time::timeout(REFUSE_TIMEOUT, refuse(connection, caller)).await;
-                        drop(place);
+                        drop(permit);
                     });
                 }
                 continue;
             }
-            let Some(place) = places.take(caller) else {
+            let Some(permit) = slots.take(caller) else {
                 tracing::debug!(caller, "a user has too many open requests on the agent's socket");
                 continue;
             };
@@ -235,56 +237,57 @@ impl Service {
                 if let Err(error) = this.answer(connection, caller).await {
                     tracing::debug!(%error, "cannot respond to a client on the agent's socket");
                 }
-                drop(place);
+                drop(permit);
             });
         }
     }
 
     async fn answer(&self, connection: UnixStream, caller: u32) -> Result<()> {
         let mut handles = Vec::new();
-        let asked = tokio::time::timeout(ASK_TIMEOUT, receive(&connection, &mut handles)).await;
-        let blanks = if handles.is_empty() {
+        let received = tokio::time::timeout(ASK_TIMEOUT, receive(&connection, &mut handles)).await;
+        let tmpfiles = if handles.is_empty() {
             Vec::new()
         } else {
-            // A file system of the caller's may keep us waiting, also when a file is only closed.
+            // The caller's file system may block, even when a file is only closed.
             tokio::task::spawn_blocking(move || Blank::all(handles, caller))
                 .await
                 .map_err(|error| AgentError::Internal(error.to_string()))?
         };
-        let request = asked.map_err(|_| failure(ErrorKind::Timeout, "timed out waiting for a request"))??;
-        let (answer, file) = tokio::select! {
-            answered = self.work(caller, request, blanks) => answered?,
+        let request =
+            received.map_err(|_| failure(ErrorKind::Timeout, "timed out waiting for a request"))??;
+        let (response, file) = tokio::select! {
+            result = self.work(caller, request, tmpfiles) => result?,
             () = hung_up(&connection) => return Err(failure(ErrorKind::Interrupted, "the client disconnected")),
         };
         let handle = file.as_ref().map(|file| file.as_fd());
-        send(&connection, &answer, handle.as_slice()).await
+        send(&connection, &response, handle.as_slice()).await
     }
 
-    /// What a client is answered, and the file that goes with it.
+    /// Handles a request. Returns the response, and the file to attach to it.
     ///
     /// # Errors
-    /// When it had better ask again.
+    /// If the client should repeat the request.
     async fn work(
         &self,
         caller: u32,
         request: Request,
-        blanks: Vec<Blank>,
+        tmpfiles: Vec<Blank>,
     ) -> Result<(Answer, Option<Arc<File>>)> {
         match request {
             Request::Push { source, data, path } => {
-                let kept =
+                let result =
                     match tokio::time::timeout(PUSH_TIMEOUT, self.push(caller, &source, data, path)).await {
-                        Ok(kept) => kept,
+                        Ok(result) => result,
                         Err(_) => Err(failure(
                             ErrorKind::Timeout,
                             "the controllers did not accept it in time; the server will retry",
                         )),
                     };
-                let answer = match kept {
+                let response = match result {
                     Ok(()) => Answer::Kept,
                     Err(error) => failed(&source, &error),
                 };
-                Ok((answer, None))
+                Ok((response, None))
             }
             Request::Fetch {
                 source,
@@ -292,21 +295,23 @@ impl Service {
                 patience_ms,
                 accept_loss,
             } => {
-                let asked = Duration::from_millis(patience_ms);
-                let wanted = Wanted {
+                let requested_timeout = Duration::from_millis(patience_ms);
+                let fetch_request = Wanted {
                     name: &name,
                     caller,
-                    patience: asked.min(PATIENCE_MAX),
+                    patience: requested_timeout.min(PATIENCE_MAX),
                     accept_loss,
-                    blanks,
+                    blanks: tmpfiles,
                 };
-                match self.fetch(&source, wanted).await {
+                match self.fetch(&source, fetch_request).await {
                     Ok(Found::Absent) => Ok((Answer::Absent, None)),
                     Ok(Found::File { file, len }) => Ok((Answer::File { len }, Some(file))),
                     Ok(Found::Unfinished { file, len, filled }) => {
                         Ok((Answer::Unfinished { len, filled }, Some(file)))
                     }
-                    Err(error) if error.kind().is_transient() && asked > PATIENCE_MAX => Err(error),
+                    Err(error) if error.kind().is_transient() && requested_timeout > PATIENCE_MAX => {
+                        Err(error)
+                    }
                     Err(error) => Ok((failed(&source, &error), None)),
                 }
             }
@@ -315,11 +320,11 @@ impl Service {
 
     async fn push(&self, caller: u32, source: &str, data: PathBuf, path: PathBuf) -> Result<()> {
         let source = self.source(source)?;
-        let own = &self.state.membership.name;
+        let own_agent = &self.state.membership.name;
         self.archives.learn_section(&source).await;
         let config = self.archives.config();
         let section = archiving_section(&config, &self.state, &source).ok_or_else(|| {
-            if source.agent != *own {
+            if source.agent != *own_agent {
                 return not_a_member(&source);
             }
             AgentError::NotAllowed(format!(
@@ -342,25 +347,25 @@ impl Service {
         let archive = self.archives.archive(&source)?;
         archive.admit(section, &files).await?;
         archive.keep(files, name).await?;
-        // It is watched from now on.
+        // Create the server's record, so that it is monitored from now on.
         self.state.servers.update(&source, |_| {});
         tracing::debug!(%source, file = %name, "WAL archived");
         Ok(())
     }
 
-    async fn fetch(&self, source: &str, wanted: Wanted<'_>) -> Result<Found> {
+    async fn fetch(&self, source: &str, request: Wanted<'_>) -> Result<Found> {
         let source = self.source(source)?;
-        let (name, caller) = (wanted.name, wanted.caller);
-        let own = &self.state.membership.name;
+        let (name, caller) = (request.name, request.caller);
+        let own_agent = &self.state.membership.name;
         let config = self.archives.config();
-        // What `agent.toml` says of a source holds, whichever section the controllers name.
+        // A section that `agent.toml` assigns to the source takes precedence over the one that the controllers name.
         match archiving_section(&config, &self.state, &source)
-            .filter(|_| section_of(&config, own, &source).is_none())
+            .filter(|_| section_of(&config, own_agent, &source).is_none())
         {
             Some((name, section)) => caller::check(caller, section, name.as_str())?,
-            None => caller::check_fetch(caller, &config, own, &source)?,
+            None => caller::check_fetch(caller, &config, own_agent, &source)?,
         }
-        // In this order: what is in the spool no more, the controllers hold.
+        // Check the spool first, because a file leaves it only once the controllers have it.
         let spooled = match self.archives.existing(&source) {
             Some(archive) => archive.fetch_spooled(name).await,
             None => Ok(None),
@@ -379,13 +384,14 @@ impl Service {
             Ok(None) => None,
             Err(error) => Some(error),
         };
-        match (self.fetcher.fetch(&source, wanted).await?, damage) {
+        match (self.fetcher.fetch(&source, request).await?, damage) {
             (Found::Absent, Some(damage)) => Err(damage),
             (found, _) => Ok(found),
         }
     }
 
-    /// `NAME` is what the section of that name says, or else a source of this agent; `AGENT/NAME` is of any in its vault.
+    /// Resolves a client's source name. `NAME` is the source of the section with that name, or else one of this agent's
+    /// sources. `AGENT/NAME` can be any source in the vault.
     fn source(&self, text: &str) -> Result<SourceRef> {
         let invalid = |error: NameError| AgentError::Invalid(format!("source {text:?}: {error}"));
         if text.contains('/') {
@@ -394,14 +400,14 @@ impl Service {
         let name: Name = text.parse().map_err(invalid)?;
         let config = self.archives.config();
         let section = config.postgres.get(&name);
-        let said = section.and_then(|section| section.source.clone());
-        Ok(said.unwrap_or_else(|| SourceRef {
+        let configured = section.and_then(|section| section.source.clone());
+        Ok(configured.unwrap_or_else(|| SourceRef {
             agent: self.state.membership.name.clone(),
             source: name,
         }))
     }
 
-    /// Whether some section names this user.
+    /// Whether the user is root or is named by a section of `agent.toml`.
     fn is_named(&self, caller: u32) -> bool {
         let config = self.archives.config();
         let mut sections = config.postgres.iter();
@@ -417,7 +423,7 @@ fn failure(kind: ErrorKind, why: &str) -> AgentError {
     }
 }
 
-/// Tells a user whom no section names.
+/// Sends a refusal to a user that no section names.
 async fn refuse(mut connection: UnixStream, caller: u32) -> Result<()> {
     pass_over(&mut connection).await?;
     tracing::debug!(

@@ -1,7 +1,9 @@
-//! A source's spool: a directory of WAL files that the server was told to be archived and the controllers do not hold yet.
+//! A source's spool: a directory of WAL files that were reported to the server as archived, but have not reached the
+//! controllers yet.
 //!
-//! **Architecture invariants.** A file is in the index only when it, its name and its directory are synced. It leaves only when
-//! the controllers hold it, or into `aside/`, where somebody has to look at it. All of it together stays within its limit.
+//! **Architecture invariants.** A file is in the index only once its content, its name and its directory are synced. It
+//! leaves the spool only when the controllers have it, or by moving to `aside/`, where an operator must examine it. The
+//! total size stays within the spool's limit.
 
 mod batch_writer;
 
@@ -30,52 +32,53 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Below a spool: what cannot be sent.
+/// The subdirectory for files that cannot be uploaded.
 const ASIDE: &str = "aside";
-/// Files of this form are not whole yet.
+/// The suffix of files that are still being written.
 const UNFINISHED: &str = ".unfinished";
-/// Most files of one spool, so that what is kept in memory and read at the start stays small: WAL of 128 GiB.
+/// Maximum number of files in a spool, which bounds memory use and the work at startup. It equals 128 GiB of WAL.
 const FILES_MAX: usize = 8192;
-/// What is left free of the file system: it is also the state's, and often the server's.
+/// Space that is left free on the file system, which also holds the agent's state and often the server's data.
 const FREE_MIN: u64 = 64 << 20;
-/// Times that a file cannot be read before it counts as damaged: with the drain's pauses, ten minutes of a disk that errs.
+/// Number of read failures after which a file counts as damaged. With the drain's backoff, this is ten minutes of disk
+/// errors.
 pub(super) const UNREAD_MAX: u32 = 120;
-/// Bytes beside content and its share of framing: directories of packs, the note.
+/// The fixed overhead of a file in addition to its content and chunk framing: the pack directories and the metadata.
 const FRAMING: u64 = 64 << 10;
 
-/// A spooled file as the index knows it.
+/// The index entry of a spooled file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Held {
-    /// Tells it from another one under its name.
+    /// Distinguishes the file from others that had the same name.
     pub generation: u64,
-    /// Bytes of the file itself.
+    /// The length of the original file.
     pub len: u64,
-    /// Bytes in the spool.
+    /// The length of the spooled file on disk.
     pub disk: u64,
-    /// By which it is compared; none when what was written of it is damaged, or could not be read yet.
+    /// The content hash. It is `None` if the file's metadata is damaged or could not be read yet.
     pub content: Option<[u8; 32]>,
-    /// The server's file that it was made of, if this process made it.
+    /// The stamp of the server's original file, if this process spooled it.
     pub stamp: Option<Stamp>,
-    /// When it was taken in, in milliseconds since 1970.
+    /// When the file was spooled, in milliseconds since 1970.
     pub at: u64,
-    /// Found to be damaged: it is not sent.
+    /// The file is damaged, and is not uploaded.
     pub is_damaged: bool,
-    /// Times that the system could not read it.
+    /// The number of failed attempts to read the file.
     pub unread: u32,
 }
 
-/// What a spool holds.
+/// The current usage of a spool.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Fill {
-    /// Files that wait.
+    /// The number of files that wait for upload.
     pub files: u64,
-    /// Bytes on the disk of all of it.
+    /// The total size on disk, including set-aside files.
     pub bytes: u64,
-    /// Most of them; 0 when nothing more is taken in.
+    /// The size limit; 0 if the spool accepts no more files.
     pub limit: u64,
-    /// How long the oldest waits.
+    /// How long the oldest file has waited.
     pub oldest_ms: u64,
-    /// Files that cannot be sent.
+    /// The number of files that were set aside because they cannot be uploaded.
     pub aside: u64,
 }
 
@@ -88,26 +91,26 @@ struct Index {
     generation: u64,
 }
 
-/// See the module. One process has it: the agent's state is locked.
+/// A spool directory and its in-memory index. Only one process uses it, because the agent's state is locked.
 pub(super) struct Spool {
     dir: PathBuf,
     keys: Arc<VaultKeys>,
     limit: u64,
     index: Mutex<Index>,
-    /// A sync failed: what the system then says of later ones is not believed, and nothing is taken in until a restart.
+    /// A sync has failed. Later syncs cannot be trusted, so no file is accepted until a restart.
     is_broken: AtomicBool,
-    /// Numbers files that are not whole yet: no two writers ever share one.
+    /// Generates unique names for unfinished files, so that two writers never share one.
     begun: AtomicU64,
     changes: watch::Sender<u64>,
 }
 
 impl Spool {
-    /// Opens or makes a spool; what a crash left unfinished goes.
+    /// Opens or creates a spool, and deletes the unfinished files that a crash left behind.
     ///
     /// # Errors
-    /// When its directory cannot be made or read.
+    /// If its directory cannot be created or read.
     pub fn open(dir: &Path, keys: Arc<VaultKeys>, limit: u64) -> Result<Self> {
-        // Each with its name in the one above, also where an earlier start was cut short.
+        // This also syncs each directory's entry in its parent, in case an earlier start was interrupted.
         holdfast_net::durable::create_private_dir(dir)?;
         holdfast_net::durable::create_private_dir(&dir.join(ASIDE))?;
         let mut index = Index::default();
@@ -116,9 +119,9 @@ impl Spool {
                 fs::remove_file(&path).map_err(AgentError::io("remove", &path))?;
             } else if is_name(&name) {
                 index.generation += 1;
-                let held = found(&path, &keys, len, index.generation);
+                let entry = found(&path, &keys, len, index.generation);
                 index.bytes += len;
-                index.files.insert(name, held);
+                index.files.insert(name, entry);
             }
         }
         for (_, _, len) in listed(&dir.join(ASIDE))? {
@@ -136,68 +139,68 @@ impl Spool {
         })
     }
 
-    /// Where it is.
+    /// The spool's directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What it holds.
+    /// The spool's current usage.
     pub fn fill(&self) -> Fill {
         let index = self.index.lock();
-        let oldest = index.files.values().map(|held| held.at).min();
+        let oldest = index.files.values().map(|entry| entry.at).min();
         Fill {
             files: index.files.len() as u64,
             bytes: index.bytes + index.aside_bytes,
             limit: self.limit,
-            oldest_ms: oldest.map_or(0, |at| now_millis().saturating_sub(at)),
+            oldest_ms: oldest.map_or(0, |spooled_at| now_millis().saturating_sub(spooled_at)),
             aside: index.aside,
         }
     }
 
-    /// Whether nothing waits in it, and nothing lies aside.
+    /// Whether the spool has neither waiting nor set-aside files.
     pub fn is_empty(&self) -> bool {
         let index = self.index.lock();
         index.files.is_empty() && index.aside == 0
     }
 
-    /// Whether nothing waits in it to be sent.
+    /// Whether no file is waiting for upload.
     pub fn is_drained(&self) -> bool {
         self.index.lock().files.is_empty()
     }
 
-    /// Whether it could ever take a file of that length.
+    /// Whether the spool could accept a file of this length if it were empty.
     pub fn could_take(&self, len: u64) -> bool {
         !self.is_broken.load(Ordering::Relaxed) && room_for(len) <= self.limit
     }
 
-    /// Changes when a file came or went.
+    /// A receiver that is notified when a file is added or removed.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// The file of that name.
+    /// Returns the index entry of a file.
     pub fn held(&self, name: &str) -> Option<Held> {
         self.index.lock().files.get(name).cloned()
     }
 
-    /// Notes of which file of the server it is known to be a copy.
+    /// Records which of the server's files an entry is known to be a copy of.
     pub fn note_stamp(&self, name: &str, stamp: Stamp) {
-        if let Some(held) = self.index.lock().files.get_mut(name) {
-            held.stamp = Some(stamp);
+        if let Some(entry) = self.index.lock().files.get_mut(name) {
+            entry.stamp = Some(stamp);
         }
     }
 
-    /// Takes a file in; it is durable when this returns. One at a time; blocks.
+    /// Adds one file, which is durable on return. Calls must not overlap. Blocks.
     ///
     /// # Errors
-    /// `NoSpace` when it, or the disk, is full; when the file cannot be read, or changes meanwhile.
+    /// `NoSpace` if the spool or the disk is full; another error if the file cannot be read, or changes meanwhile.
     #[cfg(test)]
     pub fn put(&self, sealing: &Sealing, from: &Candidate, system_id: u64) -> Result<()> {
         let (_, failed) = self.put_all(sealing, std::slice::from_ref(from), system_id, &|| false);
         failed.map_or(Ok(()), Err)
     }
 
-    /// Remembers that a sync failed.
+    /// Passes a result through, and disables the spool if it is a failed sync.
     fn synced<T>(&self, outcome: Result<T>) -> Result<T> {
         if let Err(error @ AgentError::Io { action: "sync", .. }) = &outcome {
             tracing::error!(%error, "the WAL spool is disabled until the agent is restarted");
@@ -206,7 +209,7 @@ impl Spool {
         outcome
     }
 
-    /// Refuses after a sync has failed, also what is on its way.
+    /// Fails once a sync has failed, which also stops the writes in progress.
     fn check_intact(&self) -> Result<()> {
         if !self.is_broken.load(Ordering::Relaxed) {
             return Ok(());
@@ -221,53 +224,54 @@ impl Spool {
         })
     }
 
-    /// Whether there is room for a file beside `waiting` ones that need `pending` bytes.
+    /// Checks that there is space for a file, in addition to `waiting` unfinished files that need `pending` bytes.
     fn check_room(&self, len: u64, waiting: u64, pending: u64) -> Result<()> {
-        let fill = self.fill();
-        let room = room_for(len).saturating_add(pending);
+        let usage = self.fill();
+        let needed = room_for(len).saturating_add(pending);
         let is_full =
-            fill.bytes.saturating_add(room) > self.limit || fill.files + waiting >= FILES_MAX as u64;
-        let about = rustix::fs::statvfs(&self.dir).map_err(AgentError::io("inspect", &self.dir))?;
-        let free = about.f_bavail.saturating_mul(about.f_frsize);
-        let why = if is_full {
+            usage.bytes.saturating_add(needed) > self.limit || usage.files + waiting >= FILES_MAX as u64;
+        let stat = rustix::fs::statvfs(&self.dir).map_err(AgentError::io("inspect", &self.dir))?;
+        let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+        let reason = if is_full {
             format!(
                 "it holds {}, {} of {} MiB",
-                count_of(fill.files, "file"),
-                fill.bytes >> 20,
+                count_of(usage.files, "file"),
+                usage.bytes >> 20,
                 self.limit >> 20
             )
-        } else if free < FREE_MIN.saturating_add(room) {
+        } else if free < FREE_MIN.saturating_add(needed) {
             format!("only {} MiB are free on its disk", free >> 20)
         } else {
             return Ok(());
         };
         Err(AgentError::Server {
             action: "spool WAL",
-            message: format!("{} is full: {why}", self.dir.display()),
+            message: format!("{} is full: {reason}", self.dir.display()),
             kind: ErrorKind::NoSpace,
         })
     }
 
-    /// The files that are to be sent first, in the order of timelines and segments: at most `files` and, but for the first,
-    /// `bytes`. Names of WAL sort like that, histories before the segments of their timeline.
+    /// Returns the next files to upload: at most `files` of them, and at most `bytes` unless the first alone is larger.
+    ///
+    /// WAL names sort by timeline and segment, with each history file before the segments of its timeline.
     pub fn first(&self, files: usize, bytes: u64) -> Vec<(String, Held)> {
         let index = self.index.lock();
-        let mut left = bytes;
-        let mut first = Vec::new();
-        for (name, held) in index.files.iter().take(files) {
-            if !first.is_empty() && held.len > left {
+        let mut bytes_left = bytes;
+        let mut batch = Vec::new();
+        for (name, entry) in index.files.iter().take(files) {
+            if !batch.is_empty() && entry.len > bytes_left {
                 break;
             }
-            left = left.saturating_sub(held.len);
-            first.push((name.clone(), held.clone()));
+            bytes_left = bytes_left.saturating_sub(entry.len);
+            batch.push((name.clone(), entry.clone()));
         }
-        first
+        batch
     }
 
-    /// Opens a file.
+    /// Opens a spooled file.
     ///
     /// # Errors
-    /// `Corrupt` when it is damaged; `NotFound` when it has been sent meanwhile.
+    /// `Corrupt` if it is damaged; `NotFound` if it has been uploaded meanwhile.
     pub fn read(&self, name: &str) -> Result<Spooled> {
         let spooled = Spooled::open(&self.dir.join(name), &self.keys)?;
         if spooled.note.name != name {
@@ -280,10 +284,10 @@ impl Spool {
         Ok(spooled)
     }
 
-    /// A file as the server had it, checked, from its beginning; it has no name and goes with its last reader. Blocks.
+    /// Decodes and verifies a spooled file into an unnamed temporary file, which is positioned at its start. Blocks.
     ///
     /// # Errors
-    /// `Corrupt` when it is damaged; `NotFound` when it has been sent meanwhile.
+    /// `Corrupt` if it is damaged; `NotFound` if it has been uploaded meanwhile.
     pub fn copy_out(&self, name: &str, number: u64) -> Result<File> {
         let spooled = self.read(name)?;
         let (mut file, read) = nameless(&self.dir.join(format!("{number}{UNFINISHED}")))?;
@@ -291,62 +295,63 @@ impl Spool {
         Ok(read)
     }
 
-    /// A file turned out to be damaged.
+    /// Marks a file as damaged.
     pub fn note_damage(&self, name: &str, generation: u64) {
-        self.note(name, generation, |held| held.is_damaged = true);
+        self.note(name, generation, |entry| entry.is_damaged = true);
     }
 
-    /// The system could not read a file. It may be whole, unless this goes on.
+    /// Counts a failed read. The file may still be intact, so it is marked as damaged only after repeated failures.
     pub fn note_unread(&self, name: &str, generation: u64) {
-        self.note(name, generation, |held| {
-            held.unread = held.unread.saturating_add(1);
-            held.is_damaged |= held.unread >= UNREAD_MAX;
+        self.note(name, generation, |entry| {
+            entry.unread = entry.unread.saturating_add(1);
+            entry.is_damaged |= entry.unread >= UNREAD_MAX;
         });
     }
 
-    /// Reads all of a file that was called damaged, or could not be read; if it is whole it counts again. Blocks.
+    /// Verifies a file that was marked as damaged or unreadable, and clears the damage flag if it is intact. Blocks.
     ///
     /// # Errors
-    /// Of damage, or `Io`: see [`spooled_file::is_damage`].
+    /// If it is damaged, or `Io`; see [`spooled_file::is_damage`].
     pub fn look_again(&self, name: &str, generation: u64) -> Result<()> {
         let spooled = self.read(name)?;
         spooled.check()?;
-        self.note(name, generation, |held| {
-            held.len = spooled.note.len;
-            held.content = Some(spooled.note.content);
-            held.is_damaged = false;
+        self.note(name, generation, |entry| {
+            entry.len = spooled.note.len;
+            entry.content = Some(spooled.note.content);
+            entry.is_damaged = false;
         });
         Ok(())
     }
 
-    fn note(&self, name: &str, generation: u64, note: impl FnOnce(&mut Held)) {
+    fn note(&self, name: &str, generation: u64, update: impl FnOnce(&mut Held)) {
         let mut index = self.index.lock();
-        let held = index.files.get_mut(name);
-        if let Some(held) = held.filter(|held| held.generation == generation) {
-            note(held);
+        let entry = index.files.get_mut(name);
+        if let Some(entry) = entry.filter(|entry| entry.generation == generation) {
+            update(entry);
         }
     }
 
-    /// The controllers hold it: it goes. If its name comes back after a power cut it is sent again, which changes nothing.
+    /// Removes a file that the controllers have. If it reappears after a power cut, it is uploaded again, which is
+    /// harmless.
     ///
     /// # Errors
-    /// When it cannot be removed.
+    /// If it cannot be removed.
     pub fn remove(&self, name: &str, generation: u64) -> Result<()> {
         self.take(name, generation, false, |path| {
             fs::remove_file(path).map_err(AgentError::io("remove", path))
         })
     }
 
-    /// It cannot be sent, and must not be lost: it is kept where somebody finds it.
+    /// Moves a file that cannot be uploaded to `aside/`, so that it is preserved for an operator.
     ///
     /// # Errors
-    /// When it cannot be moved.
+    /// If it cannot be moved.
     pub fn set_aside(&self, name: &str, generation: u64) -> Result<()> {
         let aside = self.dir.join(ASIDE);
         let to = aside.join(format!("{name}.{}", now_millis()));
         let moved = self.take(name, generation, true, |path| {
             match rustix::fs::rename(path, &to) {
-                // Somebody removed it. Its name stays, or nobody would ever know that it is missing.
+                // The file was deleted externally. Leave an empty placeholder, so that the loss is noticed.
                 Err(Errno::NOENT) => {
                     File::create_new(&to).map_err(AgentError::io("create", &to))?;
                 }
@@ -355,7 +360,7 @@ impl Spool {
             sync(&aside)?;
             sync(&self.dir)
         });
-        // Also after half of it: it is counted where it lies.
+        // Recount even after a partial failure, so that the file is counted where it actually is.
         self.look_aside().and(moved)
     }
 
@@ -364,44 +369,44 @@ impl Spool {
         name: &str,
         generation: u64,
         is_aside: bool,
-        take: impl FnOnce(&Path) -> Result<()>,
+        remove_file: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<()> {
         {
             let mut index = self.index.lock();
-            let held = index.files.get(name).map(|held| (held.generation, held.disk));
-            let Some((_, disk)) = held.filter(|(held, _)| *held == generation) else {
+            let entry = index.files.get(name).map(|entry| (entry.generation, entry.disk));
+            let Some((_, disk_len)) = entry.filter(|(entry, _)| *entry == generation) else {
                 return Ok(());
             };
-            match take(&self.dir.join(name)) {
+            match remove_file(&self.dir.join(name)) {
                 Err(AgentError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {}
                 other => other?,
             }
             index.files.remove(name);
-            index.bytes = index.bytes.saturating_sub(disk);
+            index.bytes = index.bytes.saturating_sub(disk_len);
             if is_aside {
                 index.aside += 1;
-                index.aside_bytes += disk;
+                index.aside_bytes += disk_len;
             }
         }
         self.changes.send_modify(|count| *count += 1);
         Ok(())
     }
 
-    /// Whether a file of that name lies aside: who asks for it must not be told that there is none.
+    /// Fails if a file with this name was set aside, because it must not be reported as absent.
     ///
     /// # Errors
-    /// `Corrupt` when one does.
+    /// `Corrupt` if there is such a file.
     pub fn check_aside(&self, name: &str) -> Result<()> {
         if self.index.lock().aside == 0 {
             return Ok(());
         }
-        let is_of = |aside: &str| {
-            let at = aside.strip_prefix(name).and_then(|rest| rest.strip_prefix('.'));
-            at.is_some_and(|at| at.bytes().all(|byte| byte.is_ascii_digit()))
+        let is_match = |aside: &str| {
+            let timestamp = aside.strip_prefix(name).and_then(|rest| rest.strip_prefix('.'));
+            timestamp.is_some_and(|timestamp| timestamp.bytes().all(|byte| byte.is_ascii_digit()))
         };
         match listed(&self.dir.join(ASIDE))?
             .iter()
-            .find(|(aside, ..)| is_of(aside))
+            .find(|(aside, ..)| is_match(aside))
         {
             None => Ok(()),
             Some((_, path, _)) => Err(AgentError::Server {
@@ -415,43 +420,43 @@ impl Spool {
         }
     }
 
-    /// Counts what lies aside; somebody may have taken it away.
+    /// Recounts the set-aside files, which an operator may have removed.
     ///
     /// # Errors
-    /// When the directory cannot be read.
+    /// If the directory cannot be read.
     pub fn look_aside(&self) -> Result<()> {
-        // Under the lock: what is being moved there is never in neither place.
+        // Hold the lock, so that a file that is being moved is always counted in one of the two places.
         let mut index = self.index.lock();
         let files = listed(&self.dir.join(ASIDE))?;
         let before = std::mem::replace(&mut index.aside, files.len() as u64);
         index.aside_bytes = files.iter().map(|(_, _, len)| len).sum();
-        let is_other = index.aside != before;
+        let has_changed = index.aside != before;
         drop(index);
-        if is_other {
+        if has_changed {
             self.changes.send_modify(|count| *count += 1);
         }
         Ok(())
     }
 }
 
-/// A new file of ours that has no name any more: a handle that writes, and one to give away, which only reads.
+/// Creates and unlinks a file. Returns a handle for writing, and a read-only handle to pass to a client.
 ///
 /// # Errors
-/// When it cannot be made.
+/// If the file cannot be created.
 pub(super) fn nameless(path: &Path) -> Result<(File, File)> {
-    let made = File::options()
+    let created = File::options()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
         .open(path);
-    let file = made.map_err(AgentError::io("create", path))?;
+    let file = created.map_err(AgentError::io("create", path))?;
     let read = File::open(path).map_err(AgentError::io("open", path));
     fs::remove_file(path).map_err(AgentError::io("remove", path))?;
     Ok((file, read?))
 }
 
-/// What a file may take at most: content that cannot be compressed, and what is around it.
+/// The maximum spooled size of a file: incompressible content plus overhead.
 fn room_for(len: u64) -> u64 {
     len.saturating_add(len / 256).saturating_add(FRAMING)
 }
@@ -465,8 +470,9 @@ fn is_name(name: &str) -> bool {
         && !name.ends_with(".json")
 }
 
-fn found(path: &Path, keys: &Arc<VaultKeys>, disk: u64, generation: u64) -> Held {
-    let (note, is_damaged) = match Spooled::open(path, keys) {
+/// Builds the index entry of a file that exists at startup.
+fn found(path: &Path, keys: &Arc<VaultKeys>, disk_len: u64, generation: u64) -> Held {
+    let (metadata, is_damaged) = match Spooled::open(path, keys) {
         Ok(spooled) => (Some(spooled.note), false),
         Err(error) => {
             tracing::error!(%error, "cannot read a spooled WAL file");
@@ -475,26 +481,28 @@ fn found(path: &Path, keys: &Arc<VaultKeys>, disk: u64, generation: u64) -> Held
     };
     Held {
         generation,
-        len: note.as_ref().map_or(disk, |note| note.len),
-        disk,
-        content: note.as_ref().map(|note| note.content),
+        len: metadata.as_ref().map_or(disk_len, |metadata| metadata.len),
+        disk: disk_len,
+        content: metadata.as_ref().map(|metadata| metadata.content),
         stamp: None,
-        at: note.as_ref().map_or_else(now_millis, |note| note.spooled_at),
+        at: metadata
+            .as_ref()
+            .map_or_else(now_millis, |metadata| metadata.spooled_at),
         is_damaged,
         unread: 0,
     }
 }
 
-/// Files of a directory: name, path, bytes.
+/// Lists the name, path and length of each file in a directory.
 fn listed(dir: &Path) -> Result<Vec<(String, PathBuf, u64)>> {
-    let failed = || AgentError::io("list", dir);
+    let list_error = || AgentError::io("list", dir);
     let mut files = Vec::new();
-    for entry in fs::read_dir(dir).map_err(failed())? {
-        let entry = entry.map_err(failed())?;
-        let about = entry.metadata().map_err(failed())?;
-        if about.is_file() {
+    for entry in fs::read_dir(dir).map_err(list_error())? {
+        let entry = entry.map_err(list_error())?;
+        let metadata = entry.metadata().map_err(list_error())?;
+        if metadata.is_file() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            files.push((name, entry.path(), about.len()));
+            files.push((name, entry.path(), metadata.len()));
         }
     }
     Ok(files)

@@ -1,8 +1,9 @@
-//! What the controllers know of a spool: that WAL may wait in it. Noted there before the first file is called archived because
-//! of it, taken back only when nothing is left.
+//! The spool record, which informs the controllers that a spool may contain WAL. It is opened before the first spooled
+//! file is reported as archived, and closed only when the spool is empty.
 //!
-//! A small file beside the spool remembers that the controllers know, so that spooling goes on after a restart without them. It
-//! is written after they said so, and marked as no longer valid before they are told the opposite: it never claims too much.
+//! A small marker file beside the spool remembers the record, so that spooling can continue after a restart while the
+//! controllers are unreachable. The marker is written after the controllers confirm the record, and invalidated before
+//! they are asked to close it. It therefore never claims a record that the controllers lack.
 
 use crate::{
     error::{AgentError, Result},
@@ -28,43 +29,43 @@ use std::{
 };
 use tokio::sync::Mutex as AsyncMutex;
 
-/// The file's name.
+/// Name of the marker file.
 const FILE: &str = "tail.json";
-/// Longest such file: a path, and little else.
+/// Maximum size of the marker file, which holds a path and little else.
 const FILE_MAX: usize = 64 << 10;
-/// Longest wait for the controllers' word.
+/// Maximum wait for the controllers' response.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What was agreed with the controllers.
+/// The content of the marker file: the spool record as the controllers confirmed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Agreed {
-    /// Ours, of this opening.
+    /// An ID that the agent generates each time it opens the record.
     mark: [u8; 16],
-    /// Of the cluster whose WAL is spooled.
+    /// System identifier of the PostgreSQL cluster whose WAL is spooled.
     system_id: u64,
-    /// Where the server's files are, and whose they are: a damaged file may still lie there.
+    /// The server's data directory and its owner's UID. If a spooled file is damaged, the original may still be there.
     place: (PathBuf, u32),
-    /// False when it is being taken back.
+    /// False while the record is being closed.
     is_open: bool,
 }
 
-/// A spool as the controllers know it.
+/// The agent's handle to a spool's record at the controllers.
 pub(super) struct Tail {
     source: SourceRef,
     state: Arc<State>,
     tls: ClientTls,
     path: PathBuf,
     agreed: Mutex<Option<Agreed>>,
-    /// Who holds it tells the controllers, one after the other.
+    /// Serialises the requests to the controllers.
     telling: AsyncMutex<()>,
 }
 
 impl Tail {
-    /// Reads what was agreed before. Damage counts as nothing: it is then agreed upon anew.
+    /// Loads the marker file. A damaged marker counts as absent, so the record is registered again.
     pub fn open(spool: &Path, source: SourceRef, state: Arc<State>, tls: ClientTls) -> Self {
         let path = spool.join(FILE);
-        let agreed = match durable::read(&path, FILE_MAX) {
+        let marker = match durable::read(&path, FILE_MAX) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .inspect_err(
                     |error| tracing::warn!(%error, path = %path.display(), "cannot parse the spool marker"),
@@ -77,100 +78,101 @@ impl Tail {
             state,
             tls,
             path,
-            agreed: Mutex::new(agreed),
+            agreed: Mutex::new(marker),
             telling: AsyncMutex::default(),
         }
     }
 
-    /// Whether the controllers know that WAL of that cluster may wait here.
+    /// Whether the record is open for the PostgreSQL cluster `system_id`.
     pub fn is_known(&self, system_id: SystemId) -> bool {
-        let agreed = self.agreed.lock();
-        agreed
+        let marker = self.agreed.lock();
+        marker
             .as_ref()
-            .is_some_and(|agreed| agreed.is_open && agreed.system_id == system_id.0)
+            .is_some_and(|marker| marker.is_open && marker.system_id == system_id.0)
     }
 
-    /// What the controllers may know the spool by: also while they have not heard yet that nothing waits in it any more.
+    /// The ID of the record. It remains available until the controllers confirm that the record is closed.
     pub fn mark(&self) -> Option<[u8; 16]> {
-        self.agreed.lock().as_ref().map(|agreed| agreed.mark)
+        self.agreed.lock().as_ref().map(|marker| marker.mark)
     }
 
-    /// Where the server's files were, and whose.
+    /// The server's data directory and its owner's UID, as recorded in the marker.
     pub fn place(&self) -> Option<(PathBuf, u32)> {
-        self.agreed.lock().as_ref().map(|agreed| agreed.place.clone())
+        self.agreed.lock().as_ref().map(|marker| marker.place.clone())
     }
 
-    /// Has the controllers note that WAL of that cluster may wait here.
+    /// Opens the record: notifies the controllers that the spool may contain WAL of the cluster `system_id`.
     ///
     /// # Errors
-    /// When they are away; `Conflict` when the journal is another cluster's.
+    /// If the controllers are unreachable; `Conflict` if the journal belongs to another cluster.
     pub async fn announce(&self, system_id: SystemId, place: (PathBuf, u32)) -> Result<()> {
-        let agreed = Agreed {
+        let marker = Agreed {
             mark: *SnapshotId::generate().as_bytes(),
             system_id: system_id.0,
             place,
             is_open: true,
         };
-        let _turn = self.telling.lock().await;
-        self.tell(&agreed).await?;
-        self.save(&agreed)?;
-        *self.agreed.lock() = Some(agreed);
+        let _guard = self.telling.lock().await;
+        self.tell(&marker).await?;
+        self.save(&marker)?;
+        *self.agreed.lock() = Some(marker);
         tracing::info!(source = %self.source, "reported to the controllers that the spool may contain WAL");
         Ok(())
     }
 
-    /// Has them note that nothing waits here any more. Nothing may be spooled from before this call on.
+    /// Closes the record: notifies the controllers that the spool is empty. The caller must stop spooling before this
+    /// call.
     ///
     /// # Errors
-    /// When they are away: they are told again at the next start.
+    /// If the controllers are unreachable. The request is then repeated at the next start.
     pub async fn take_back(&self) -> Result<()> {
-        let _turn = self.telling.lock().await;
+        let _guard = self.telling.lock().await;
         self.taken_back().await
     }
 
-    /// Tells the controllers again what they should know: they may have given the spool up while this agent was away, or not
-    /// have heard that nothing waits in it.
+    /// Sends the record's state again. The spool may have been abandoned while this agent was offline, or the
+    /// controllers may have missed the request to close the record.
     ///
     /// # Errors
-    /// When they are away; when they take nothing of this source from here.
+    /// If the controllers are unreachable, or accept no data for this source from this agent.
     pub async fn confirm(&self) -> Result<()> {
-        let _turn = self.telling.lock().await;
-        let agreed = self.agreed.lock().clone();
-        match agreed {
-            Some(agreed) if agreed.is_open => self.tell(&agreed).await,
+        let _guard = self.telling.lock().await;
+        let marker = self.agreed.lock().clone();
+        match marker {
+            Some(marker) if marker.is_open => self.tell(&marker).await,
             Some(_) => self.taken_back().await,
             None => Ok(()),
         }
     }
 
     async fn taken_back(&self) -> Result<()> {
-        let agreed = self.agreed.lock().clone();
-        let Some(mut agreed) = agreed else {
+        let marker = self.agreed.lock().clone();
+        let Some(mut marker) = marker else {
             return Ok(());
         };
-        agreed.is_open = false;
-        self.save(&agreed)?;
-        *self.agreed.lock() = Some(agreed.clone());
-        self.tell(&agreed).await?;
+        marker.is_open = false;
+        self.save(&marker)?;
+        *self.agreed.lock() = Some(marker.clone());
+        self.tell(&marker).await?;
         let _ = fs::remove_file(&self.path);
         *self.agreed.lock() = None;
         tracing::info!(source = %self.source, "reported to the controllers that the spool is empty");
         Ok(())
     }
 
-    fn save(&self, agreed: &Agreed) -> Result<()> {
-        let bytes = serde_json::to_vec(agreed).map_err(|error| AgentError::Internal(error.to_string()))?;
+    fn save(&self, marker: &Agreed) -> Result<()> {
+        let bytes = serde_json::to_vec(marker).map_err(|error| AgentError::Internal(error.to_string()))?;
         Ok(durable::write(&self.path, &bytes, durable::PRIVATE_FILE)?)
     }
 
-    async fn tell(&self, agreed: &Agreed) -> Result<()> {
+    async fn tell(&self, marker: &Agreed) -> Result<()> {
         let request = MarkTailRequest {
             source: Some(wire(&self.source)),
-            system_id: agreed.system_id,
-            mark: agreed.mark.to_vec().into(),
-            is_open: agreed.is_open,
+            system_id: marker.system_id,
+            mark: marker.mark.to_vec().into(),
+            is_open: marker.is_open,
         };
-        let told = async {
+        let call = async {
             let addresses = &self.state.addresses;
             let connection = connect(addresses, &self.tls, &ConnectOptions::default()).await?;
             data_client(connection)
@@ -179,8 +181,8 @@ impl Tail {
                 .map_err(Fault::from)?;
             Ok(())
         };
-        match tokio::time::timeout(PATIENCE, told).await {
-            Ok(told) => told,
+        match tokio::time::timeout(PATIENCE, call).await {
+            Ok(call) => call,
             Err(_) => Err(AgentError::Server {
                 action: "report the WAL spool to the controllers",
                 message: "the request timed out".into(),

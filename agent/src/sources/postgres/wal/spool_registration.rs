@@ -1,26 +1,27 @@
-//! Whether the controllers were told of a spool since the agent last connected to them.
+//! Tracks whether a spool has been registered with the controllers since the agent last connected.
 //!
-//! They may have gone back to an older state meanwhile, or somebody may have given the spool up. Until they know of it again,
-//! nothing is called archived because it is there. Only when they stay away is it as if the agent had not connected: then the spool
-//! is what keeps the server's disk from filling up.
+//! While the agent was disconnected, the catalog may have been rolled back, or an operator may have abandoned the
+//! spool. Spooled WAL is therefore not reported as archived until the spool is registered again. The exception is when
+//! the controllers remain unreachable: the agent then acts as if it had not connected, because the spool keeps the
+//! server's disk from filling up.
 
 use crate::error::{AgentError, Result};
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::time::Duration;
 use tokio::{sync::watch, time::Instant};
 
-/// The controllers are away when nobody could be told for so long.
+/// After this long without a successful registration, the controllers count as unreachable.
 const AWAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default)]
 struct State {
-    /// Times that the agent has connected.
+    /// Number of times the agent has connected.
     connected: u64,
-    /// The last of these for which they were told.
+    /// Number of the last connection on which the spool was registered.
     told: u64,
-    /// Since when they were not.
+    /// When the registration became due.
     since: Option<Instant>,
-    /// Why not; and whether they could not be reached.
+    /// The last registration error, and whether it means that the controllers were unreachable.
     failed: Option<(String, bool)>,
 }
 
@@ -36,15 +37,18 @@ impl State {
         self.connected += 1;
     }
 
-    /// Whether what is in the spool may be called archived.
+    /// Whether spooled WAL may be reported as archived.
     fn may_go_on(&self, now: Instant) -> bool {
-        let is_long = self.since.is_none_or(|since| now >= since + AWAY);
-        let is_away = self.failed.as_ref().is_some_and(|(_, is_away)| *is_away);
-        self.is_told() || (is_away && is_long)
+        let is_overdue = self.since.is_none_or(|since| now >= since + AWAY);
+        let is_unreachable = self
+            .failed
+            .as_ref()
+            .is_some_and(|(_, is_unreachable)| *is_unreachable);
+        self.is_told() || (is_unreachable && is_overdue)
     }
 }
 
-/// See the module.
+/// The registration state of one spool, which tasks can wait on.
 pub(super) struct Told {
     state: watch::Sender<State>,
 }
@@ -56,25 +60,25 @@ impl Told {
         }
     }
 
-    /// The agent has connected: they have to be told again.
+    /// Records a new connection, which makes a registration due.
     pub fn connected(&self) {
         self.state.send_modify(|state| state.connected(Instant::now()));
     }
 
-    /// Waits until they have to be told, and for which connection.
+    /// Waits until a registration is due, and returns the connection's number.
     pub async fn due(&self) -> u64 {
         let mut changes = self.state.subscribe();
         let due = changes.wait_for(|state| !state.is_told()).await;
         due.map_or(0, |state| state.connected)
     }
 
-    /// Waits for a later connection than that.
+    /// Waits for a connection later than `connection`.
     pub async fn connected_after(&self, connection: u64) {
         let mut changes = self.state.subscribe();
         let _ = changes.wait_for(|state| state.connected > connection).await;
     }
 
-    /// They were told for that connection, or not, and why.
+    /// Records the outcome of a registration attempt on `connection`.
     pub fn note(&self, connection: u64, outcome: &Result<()>) {
         self.state.send_modify(|state| match outcome {
             Ok(()) => state.told = connection,
@@ -82,22 +86,22 @@ impl Told {
         });
     }
 
-    /// Waits until what is in the spool may be called archived.
+    /// Waits until spooled WAL may be reported as archived.
     ///
     /// # Errors
-    /// When it may not until that moment.
+    /// If `deadline` passes first.
     pub async fn wait(&self, deadline: Instant) -> Result<()> {
         let mut changes = self.state.subscribe();
-        let may_go_on = changes.wait_for(|state| state.may_go_on(Instant::now()));
-        if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, may_go_on).await {
+        let ready = changes.wait_for(|state| state.may_go_on(Instant::now()));
+        if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, ready).await {
             return Ok(());
         }
         let failed = self.state.borrow().failed.clone();
-        let why = failed.map_or_else(String::new, |(why, _)| format!(" ({why})"));
+        let reason = failed.map_or_else(String::new, |(reason, _)| format!(" ({reason})"));
         Err(AgentError::Server {
             action: "spool WAL",
             message: format!(
-                "the controllers have not yet been notified that this spool may contain WAL{why}; the server \
+                "the controllers have not yet been notified that this spool may contain WAL{reason}; the server \
                  will retry"
             ),
             kind: ErrorKind::Unavailable,
@@ -119,19 +123,19 @@ mod tests {
 
     #[tokio::test]
     async fn once_connected_nothing_is_called_archived_before_they_were_told() {
-        let told = Told::new();
-        told.wait(Instant::now()).await.unwrap();
-        told.connected();
-        assert_eq!(told.due().await, 1);
-        told.note(1, &failed(ErrorKind::Unavailable));
-        assert!(told.wait(Instant::now()).await.is_err());
-        // Connected again while they were told: who knows what they know now.
-        told.connected();
-        told.note(1, &Ok(()));
-        assert!(told.wait(Instant::now()).await.is_err());
-        assert_eq!(told.due().await, 2);
-        told.note(2, &Ok(()));
-        told.wait(Instant::now()).await.unwrap();
+        let registration = Told::new();
+        registration.wait(Instant::now()).await.unwrap();
+        registration.connected();
+        assert_eq!(registration.due().await, 1);
+        registration.note(1, &failed(ErrorKind::Unavailable));
+        assert!(registration.wait(Instant::now()).await.is_err());
+        // The agent reconnected during the registration, so the controllers' state is unknown again.
+        registration.connected();
+        registration.note(1, &Ok(()));
+        assert!(registration.wait(Instant::now()).await.is_err());
+        assert_eq!(registration.due().await, 2);
+        registration.note(2, &Ok(()));
+        registration.wait(Instant::now()).await.unwrap();
     }
 
     #[test]
@@ -139,12 +143,13 @@ mod tests {
         let now = Instant::now();
         let mut state = State::default();
         state.connected(now);
-        for (is_away, after, may_go_on) in [(true, AWAY / 2, false), (true, AWAY, true), (false, AWAY, false)]
+        for (is_unreachable, after, expected) in
+            [(true, AWAY / 2, false), (true, AWAY, true), (false, AWAY, false)]
         {
-            state.failed = Some(("no".into(), is_away));
-            assert_eq!(state.may_go_on(now + after), may_go_on);
+            state.failed = Some(("no".into(), is_unreachable));
+            assert_eq!(state.may_go_on(now + after), expected);
         }
-        // Whoever connects now and again, and is told nothing, has not begun to wait.
+        // Reconnecting without a successful registration does not restart the wait.
         state.connected(now + AWAY);
         state.failed = Some(("no".into(), true));
         assert!(state.may_go_on(now + AWAY));

@@ -1,10 +1,11 @@
-//! One file in a spool: packs as they will be sent, then a sealed note of what they are.
+//! The format of a spooled file: the packs as they will be uploaded, followed by encrypted metadata.
 //!
 //! ```text
-//! pack … pack, note (a sealed blob), id of the note (32 bytes), length of that blob (4, little endian), magic (8)
+//! pack … pack, metadata (a sealed blob), ID of the metadata (32 bytes), length of that blob (4, little endian), magic (8)
 //! ```
-//! The end is written last and read first, so half a file has none. Everything is sealed with the vault's keys; the note holds the
-//! packs' ids, which are their hashes: what was changed on the disk is seen before any of it is sent or given out.
+//! The trailer is written last and read first, so a partly written file has none. Everything is encrypted
+//! with the vault's keys. The metadata lists the packs' IDs, which are their hashes, so any change on disk
+//! is detected before data is uploaded or returned.
 
 use super::{cluster_files::Candidate, direct_io::PastCache};
 use crate::{
@@ -33,43 +34,43 @@ use std::{
 
 const MAGIC: [u8; 8] = *b"HFSPOOL\x01";
 const TRAILER_LEN: usize = 32 + 4 + 8;
-/// Longest note as stored: of the largest segments, which have 256 pieces, it takes a tenth.
+/// Maximum stored size of the metadata. The largest segments, which have 256 chunks, need a tenth of it.
 const NOTE_MAX: usize = 256 << 10;
-/// Files are for the agent alone.
+/// Spooled files are private to the agent.
 const MODE: u32 = 0o600;
 
-/// What a spooled file is.
+/// The metadata of a spooled file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Note {
-    /// Its name.
+    /// The WAL file's name.
     pub name: String,
-    /// The cluster.
+    /// The cluster's system identifier.
     pub system_id: u64,
-    /// Bytes.
+    /// The length of the original file.
     pub len: u64,
-    /// By which it is compared with others of its name.
+    /// The content hash, used to compare files with the same name.
     pub content: [u8; 32],
-    /// When it was taken in, in milliseconds since 1970.
+    /// When the file was spooled, in milliseconds since 1970.
     pub spooled_at: u64,
     ids: Vec<ChunkId>,
     about: About,
     packs: Vec<(PackId, u64)>,
 }
 
-/// Writes a file's packs into a new file at `path`, all of it on disk when it returns.
+/// Writes a file's packs and metadata to a new file at `path`, which is synced on return.
 ///
 /// # Errors
-/// When it cannot be read or written, or changes meanwhile; then nothing is left.
-pub(super) fn write(sealing: &Sealing, from: &Candidate, system_id: u64, path: &Path) -> Result<Note> {
-    let written = written(sealing, from, system_id, path);
-    if written.is_err() {
+/// If reading or writing fails, or the original changes meanwhile. The new file is then removed.
+pub(super) fn write(sealing: &Sealing, candidate: &Candidate, system_id: u64, path: &Path) -> Result<Note> {
+    let result = written(sealing, candidate, system_id, path);
+    if result.is_err() {
         let _ = fs::remove_file(path);
     }
-    written
+    result
 }
 
-fn written(sealing: &Sealing, from: &Candidate, system_id: u64, path: &Path) -> Result<Note> {
+fn written(sealing: &Sealing, candidate: &Candidate, system_id: u64, path: &Path) -> Result<Note> {
     let file = File::options()
         .write(true)
         .create(true)
@@ -81,7 +82,7 @@ fn written(sealing: &Sealing, from: &Candidate, system_id: u64, path: &Path) -> 
         path: path.to_owned(),
         written: Mutex::new((PastCache::new(file), Vec::new())),
     };
-    let sealed = sealing.send(&[from], &sink)?.pop();
+    let sealed = sealing.send(&[candidate], &sink)?.pop();
     let SealedFile {
         tree: _,
         content,
@@ -90,8 +91,8 @@ fn written(sealing: &Sealing, from: &Candidate, system_id: u64, path: &Path) -> 
         about,
     } = sealed.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?;
     let (mut file, packs) = sink.written.into_inner();
-    let note = Note {
-        name: from.name.to_string(),
+    let metadata = Note {
+        name: candidate.name.to_string(),
         system_id,
         len,
         content,
@@ -101,32 +102,32 @@ fn written(sealing: &Sealing, from: &Candidate, system_id: u64, path: &Path) -> 
         packs,
     };
     tracing::debug!(target: "holdfast::phase", phase = "spool-note");
-    let end = sealed_note(sealing, &note)?;
-    file.write_all(&end).map_err(AgentError::io("write", path))?;
+    let trailer = sealed_note(sealing, &metadata)?;
+    file.write_all(&trailer).map_err(AgentError::io("write", path))?;
     let file = file.finish().map_err(AgentError::io("write", path))?;
     tracing::debug!(target: "holdfast::phase", phase = "spool-sync");
     file.sync_data().map_err(AgentError::io("sync", path))?;
-    Ok(note)
+    Ok(metadata)
 }
 
-fn sealed_note(sealing: &Sealing, note: &Note) -> Result<Vec<u8>> {
-    let raw = serde_json::to_vec(note).map_err(|error| AgentError::Internal(error.to_string()))?;
+fn sealed_note(sealing: &Sealing, metadata: &Note) -> Result<Vec<u8>> {
+    let raw = serde_json::to_vec(metadata).map_err(|error| AgentError::Internal(error.to_string()))?;
     let id = sealing.keys.data_id(&raw);
     let mut sealer = Sealer::new(Arc::clone(&sealing.keys), sealing.level)?;
     let blob = sealer.seal_data(id, &raw)?;
-    let mut end = [blob.header_bytes, blob.sealed].concat();
-    let len = u32::try_from(end.len()).unwrap_or(u32::MAX);
-    end.extend_from_slice(id.as_bytes());
-    end.extend_from_slice(&len.to_le_bytes());
-    end.extend_from_slice(&MAGIC);
-    Ok(end)
+    let mut trailer = [blob.header_bytes, blob.sealed].concat();
+    let len = u32::try_from(trailer.len()).unwrap_or(u32::MAX);
+    trailer.extend_from_slice(id.as_bytes());
+    trailer.extend_from_slice(&len.to_le_bytes());
+    trailer.extend_from_slice(&MAGIC);
+    Ok(trailer)
 }
 
 pub(super) fn now_millis() -> u64 {
     SystemClock.wall()
 }
 
-/// Takes packs as controllers would.
+/// A `Remote` that appends packs to a file instead of uploading them.
 struct Sink {
     path: PathBuf,
     written: Mutex<(PastCache, Vec<(PackId, u64)>)>,
@@ -153,9 +154,9 @@ impl Remote for Sink {
     }
 }
 
-/// A file of a spool, open for reading.
+/// A spooled file, open for reading.
 pub(super) struct Spooled {
-    /// What it is.
+    /// The file's metadata.
     pub note: Note,
     path: PathBuf,
     file: File,
@@ -163,26 +164,26 @@ pub(super) struct Spooled {
 }
 
 impl Spooled {
-    /// Opens a file and reads what it is.
+    /// Opens a file and reads its metadata.
     ///
     /// # Errors
-    /// Of damage, or `Io`: see [`is_damage`].
+    /// If it is damaged, or `Io`; see [`is_damage`].
     pub fn open(path: &Path, keys: &Arc<VaultKeys>) -> Result<Self> {
         let file = File::open(path).map_err(AgentError::io("open", path))?;
         let len = file.metadata().map_err(AgentError::io("inspect", path))?.len();
-        let note = read_note(path, &file, len, keys)?;
+        let metadata = read_note(path, &file, len, keys)?;
         Ok(Self {
-            note,
+            note: metadata,
             path: path.to_owned(),
             file,
             keys: Arc::clone(keys),
         })
     }
 
-    /// The file for a page of a journal.
+    /// Describes the file for a journal page.
     ///
     /// # Errors
-    /// `Corrupt` when its pieces are not those of such a file.
+    /// `Corrupt` if its chunk list is inconsistent with its metadata.
     pub fn sealed(&self) -> Result<SealedFile> {
         let Note {
             name,
@@ -195,26 +196,26 @@ impl Spooled {
             .map_err(|error| self.damaged(&error.to_string()))
     }
 
-    /// Reads all of it, as it would be sent.
+    /// Reads and verifies the whole file, as an upload would.
     ///
     /// # Errors
-    /// Of damage, or `Io`.
+    /// If it is damaged, or `Io`.
     pub fn check(&self) -> Result<()> {
         self.sealed()?;
-        (0..self.packs()).try_for_each(|at| self.pack(at).map(|_| ()))
+        (0..self.packs()).try_for_each(|index| self.pack(index).map(|_| ()))
     }
 
-    /// How many packs it has.
+    /// The number of packs in the file.
     pub fn packs(&self) -> usize {
         self.note.packs.len()
     }
 
-    /// One of its packs, checked against its id.
+    /// Reads one pack and verifies it against its ID.
     ///
     /// # Errors
-    /// `Corrupt` when it is damaged.
-    pub fn pack(&self, at: usize) -> Result<(PackId, Vec<u8>)> {
-        let (id, offset, len) = self.place(at)?;
+    /// `Corrupt` if it is damaged.
+    pub fn pack(&self, index: usize) -> Result<(PackId, Vec<u8>)> {
+        let (id, offset, len) = self.place(index)?;
         let mut bytes = vec![0; len];
         self.read(&mut bytes, offset)?;
         PackDirectory::verify(&bytes, id, self.keys.vault())
@@ -222,35 +223,35 @@ impl Spooled {
         Ok((id, bytes))
     }
 
-    /// The same blobs as another pack, in place of one whose id was given up for ever. A few random bytes beside them make the
-    /// difference; nothing links to them, so that garbage collection takes them.
+    /// Copies a pack's blobs into a pack with a new ID, to replace one whose ID can never be reused. A small random
+    /// blob makes the ID differ. Nothing refers to that blob, so garbage collection removes it.
     ///
     /// # Errors
-    /// `Corrupt` when it is damaged.
-    pub fn pack_anew(&self, at: usize) -> Result<(PackId, Vec<u8>)> {
-        let (id, bytes) = self.pack(at)?;
+    /// `Corrupt` if the pack is damaged.
+    pub fn pack_anew(&self, index: usize) -> Result<(PackId, Vec<u8>)> {
+        let (id, bytes) = self.pack(index)?;
         let directory = PackDirectory::verify(&bytes, id, self.keys.vault())
             .map_err(|error| self.damaged(&error.to_string()))?;
-        let mut anew = PackWriter::new(self.keys.vault(), Vec::new());
+        let mut writer = PackWriter::new(self.keys.vault(), Vec::new());
         for entry in &directory.entries {
-            anew.push_verbatim(&bytes[entry.offset as usize..][..entry.len as usize])?;
+            writer.push_verbatim(&bytes[entry.offset as usize..][..entry.len as usize])?;
         }
         let salt = SnapshotId::generate();
         let mut sealer = Sealer::new(Arc::clone(&self.keys), 1)?;
-        anew.push(&sealer.seal_data(self.keys.data_id(salt.as_bytes()), salt.as_bytes())?);
-        Ok(anew.finish())
+        writer.push(&sealer.seal_data(self.keys.data_id(salt.as_bytes()), salt.as_bytes())?);
+        Ok(writer.finish())
     }
 
-    /// Writes the file as the server had it; every piece is checked.
+    /// Writes the original file to `out`, verifying every chunk.
     ///
     /// # Errors
-    /// `Corrupt` when it is damaged.
+    /// `Corrupt` if it is damaged.
     pub fn copy_to(&self, out: &mut File) -> Result<()> {
-        let places = self.pieces()?;
+        let locations = self.pieces()?;
         let mut opener = Opener::new(Arc::clone(&self.keys))?;
         let (mut blob, mut raw) = (Vec::new(), Vec::new());
         for (id, expected) in self.note.ids.iter().zip(lengths_of(self.note.len)) {
-            let (offset, len) = places
+            let (offset, len) = locations
                 .get(id)
                 .ok_or_else(|| self.damaged("a piece is missing from its packs"))?;
             blob.resize(*len, 0);
@@ -266,12 +267,12 @@ impl Spooled {
         Ok(())
     }
 
-    /// Where each blob lies in the file.
+    /// The offset and length of each blob in the file.
     fn pieces(&self) -> Result<HashMap<ChunkId, (u64, usize)>> {
         let bad = |error: holdfast_repo::RepoError| self.damaged(&error.to_string());
-        let mut places = HashMap::new();
-        for at in 0..self.packs() {
-            let (_, start, len) = self.place(at)?;
+        let mut locations = HashMap::new();
+        for index in 0..self.packs() {
+            let (_, start, len) = self.place(index)?;
             let end = len
                 .checked_sub(PACK_TRAILER_LEN)
                 .ok_or_else(|| self.damaged("a pack is too short"))?;
@@ -282,18 +283,19 @@ impl Spooled {
             self.read(&mut directory, start + trailer.directory_offset)?;
             let directory = PackDirectory::decode(&directory, trailer.directory_offset).map_err(bad)?;
             for entry in directory.entries {
-                places.insert(entry.id, (start + u64::from(entry.offset), entry.len as usize));
+                locations.insert(entry.id, (start + u64::from(entry.offset), entry.len as usize));
             }
         }
-        Ok(places)
+        Ok(locations)
     }
 
-    fn place(&self, at: usize) -> Result<(PackId, u64, usize)> {
+    /// The ID, offset and length of a pack.
+    fn place(&self, index: usize) -> Result<(PackId, u64, usize)> {
         let packs = &self.note.packs;
         let (id, len) = *packs
-            .get(at)
+            .get(index)
             .ok_or_else(|| AgentError::Internal("there is no such pack".into()))?;
-        let offset = packs.iter().take(at).map(|(_, len)| *len).sum();
+        let offset = packs.iter().take(index).map(|(_, len)| *len).sum();
         let len = usize::try_from(len).ok().filter(|len| *len <= PACK_MAX);
         Ok((id, offset, len.ok_or_else(|| self.damaged("a pack is too long"))?))
     }
@@ -329,19 +331,19 @@ fn read_note(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Resul
     Opener::new(Arc::clone(keys))?
         .open(ChunkId(*id), &blob, &mut raw)
         .map_err(|error| bad(&error.to_string()))?;
-    let note: Note = serde_json::from_slice(&raw).map_err(|error| bad(&error.to_string()))?;
-    let packed = note
+    let metadata: Note = serde_json::from_slice(&raw).map_err(|error| bad(&error.to_string()))?;
+    let packed = metadata
         .packs
         .iter()
         .try_fold(0_u64, |sum, (_, len)| sum.checked_add(*len));
     if packed == Some(start) {
-        Ok(note)
+        Ok(metadata)
     } else {
         Err(bad("the length of its packs does not match its metadata"))
     }
 }
 
-/// What ends too early is damaged. What the system cannot read may be whole.
+/// Reads a range. An early end of file means damage, whereas the file may be intact after any other error.
 fn read(path: &Path, file: &File, into: &mut [u8], offset: u64) -> Result<()> {
     file.read_exact_at(into, offset)
         .map_err(|error| match error.kind() {
@@ -350,8 +352,8 @@ fn read(path: &Path, file: &File, into: &mut [u8], offset: u64) -> Result<()> {
         })
 }
 
-/// Whether a spooled file is damaged, or gone, by what reading it gave. Anything else may pass: a busy disk, too little memory, too
-/// many open files.
+/// Whether a read error means that a spooled file is damaged or missing. Other errors may be temporary, such as a busy
+/// disk or a lack of memory or file descriptors.
 pub(super) fn is_damage(error: &AgentError) -> bool {
     matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound)
 }
@@ -377,7 +379,7 @@ mod tests {
         fs::write(path, [0; 100]).unwrap();
         let read = |file: File| read_note(path, &file, 100, &keys).unwrap_err();
         assert!(is_damage(&read(File::open(path).unwrap())));
-        // It can only be written to.
+        // Reading fails because the file is open only for writing.
         let refused = read(File::options().write(true).open(path).unwrap());
         assert!(!is_damage(&refused), "{refused}");
         fs::write(path, b"short").unwrap();

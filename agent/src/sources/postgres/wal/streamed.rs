@@ -1,4 +1,5 @@
-//! Finds and assembles a segment that was streamed but not finished. Nothing is cached, because it may grow at any time.
+//! Finds and assembles a WAL segment that was streamed but is not finished. Nothing is cached, because the segment may
+//! grow at any time.
 
 use crate::{
     error::{AgentError, Result},
@@ -18,23 +19,23 @@ use holdfast_restore::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The most range entries of one timeline that are listed: more than a year's worth.
+/// Maximum number of range entries listed for one timeline; more than a year's worth.
 const ENTRIES_MAX: usize = 300_000;
 
-/// What the journal has under a name that was not archived a moment ago.
+/// The result of looking up a segment that was not archived a moment ago.
 pub(super) enum Lookup {
-    /// Nothing.
+    /// The journal has no part of the segment.
     Absent,
-    /// The segment has been finished since.
+    /// The segment has been finished in the meantime.
     Finished(v1::JournalFile),
-    /// Its beginning, and the journal that contains it.
+    /// The streamed beginning of the segment, and the journal that contains it.
     Streamed(Box<Journal>, StreamedSegment),
 }
 
-/// The journal of one source at the controllers.
+/// Reads the streamed WAL of one source from the controllers.
 pub(super) struct Streams<'a> {
     pub state: &'a State,
-    /// At least one.
+    /// Connections to the controllers; never empty.
     pub connections: Vec<Connection>,
     pub source: &'a SourceRef,
 }
@@ -43,7 +44,7 @@ impl Streams<'_> {
     /// Looks for a segment in the stream of its timeline.
     ///
     /// # Errors
-    /// `Corrupt` if WAL is missing or damaged where the answer would end a recovery, unless `accept_loss` is set.
+    /// `Corrupt` if WAL is missing or damaged and the result would end WAL replay early, unless `accept_loss` is set.
     pub async fn find(&self, name: &str, accept_loss: bool) -> Result<Lookup> {
         let Ok(timeline) = Segment::parse(name, SegmentSize::MIN).map(Segment::timeline) else {
             return Ok(Lookup::Absent);
@@ -53,7 +54,7 @@ impl Streams<'_> {
         let damage = streams
             .tail_warning()
             .filter(|_| matches!(streams.tail_state(), TailState::Damaged(_)));
-        // After the tail, so that a finished segment whose frames were trimmed is not missed.
+        // List after reading the stream tail, so that a finished segment whose frames were trimmed is not missed.
         let later = self.browse(&previous_name(name)).await?.files;
         if let Some(finished) = later.iter().find(|file| file.name == name) {
             return Ok(Lookup::Finished(finished.clone()));
@@ -95,7 +96,8 @@ impl Streams<'_> {
                 kind: ErrorKind::Corrupt,
             });
         }
-        // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment has more.
+        // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment holds
+        // more WAL.
         let fork = journal.timeline_start(timeline).await.map_err(lift)?;
         Ok(match streamed.filter(|streamed| Some(streamed.end) >= fork) {
             Some(streamed) => Lookup::Streamed(Box::new(journal), streamed),
@@ -111,7 +113,7 @@ impl Streams<'_> {
         Ok(!tail.frames.is_empty() || !self.browse(RANGE_ENTRY_PREFIX).await?.files.is_empty())
     }
 
-    /// The tail, and the range entries and history of one timeline.
+    /// Opens a journal that contains the stream tail and one timeline's range entries and history file.
     pub async fn journal(&self, timeline: TimelineId) -> Result<Journal> {
         let tail = read_tail(self.connection()?, self.source, None)
             .await
@@ -144,12 +146,12 @@ impl Streams<'_> {
         for file in listed {
             let page = SnapshotId::try_from(&file.page[..])
                 .map_err(|error| AgentError::Invalid(error.to_string()))?;
-            let known = JournalFile {
+            let journal_file = JournalFile {
                 len: file.len,
                 page,
                 kept_at: file.kept_at,
             };
-            files.insert(file.name, known);
+            files.insert(file.name, journal_file);
         }
         let keys = &self.state.keys;
         let blobs = GrpcSource::new(self.connections.clone(), self.state.membership.vault).map_err(lift)?;
@@ -161,7 +163,8 @@ impl Streams<'_> {
         Ok(Journal::new(self.source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), None))
     }
 
-    /// Whether a recovery can have come from the journal to this segment. Otherwise it precedes the journal, and is in a backup.
+    /// Whether the journal has the preceding segment, so that WAL replay can have reached `segment` from it. Otherwise
+    /// `segment` precedes the journal and is part of a backup.
     async fn has_previous(&self, wal: &StreamedWal, segment: Segment) -> Result<bool> {
         let Some(previous) = segment.size().segment_before(segment.timeline(), segment.start()) else {
             return Ok(false);
@@ -215,7 +218,7 @@ fn previous_name(name: &str) -> String {
     before
 }
 
-/// The beginning of the names of a stream's range entries.
+/// The name prefix of a stream's range entries.
 fn entry_prefix(stream: StreamId) -> String {
     format!("{RANGE_ENTRY_PREFIX}{:016x}.", stream.0)
 }
@@ -228,7 +231,7 @@ pub(super) fn lift(error: RestoreError) -> AgentError {
     AgentError::Remote(Fault::new(error.kind(), error.to_string()))
 }
 
-/// Pages from the controllers.
+/// Reads the root objects of journal pages from the controllers.
 struct Pages {
     connection: Connection,
     keys: Arc<VaultKeys>,

@@ -1,28 +1,28 @@
-//! Where the WAL of a timeline ends in its last segment, and whether two copies of that are the same.
+//! Finds where a timeline's WAL ends in its last segment, and compares two copies of that segment.
 //!
-//! A server that follows another one to a new timeline archives the old one's last segment as it is: the WAL up to where the
-//! timeline was left, and behind that what the recycled file held before, which is different on each server. So two copies that
-//! are equal up to there are the same. A server that stayed on the old timeline may have written more of it: that is told by what
-//! stands behind, and counts.
+//! A server that follows another to a new timeline archives the old timeline's last segment as it is: WAL up to the
+//! switch point, followed by leftovers of the recycled file, which differ between servers. Two copies that are equal up
+//! to the switch point therefore count as the same. However, a server that stayed on the old timeline may have written
+//! more WAL. That WAL is significant, and is detected from the bytes after the switch point.
 
 use holdfast_postgres::{Lsn, Segment, WAL_HEADER_LEN, WalHeader};
 use std::{collections::BTreeSet, fs::File, io, os::unix::fs::FileExt as _};
 
-/// Where a page's header has its own position.
+/// Byte range of the page's own LSN in a page header.
 const POSITION: std::ops::Range<usize> = 8..16;
-/// Shortest record: its header.
+/// Minimum length of a record, which is the length of its header.
 const RECORD_MIN: u32 = 24;
-/// Bytes of a record that tell its length and where the one before it began.
+/// Length of the record prefix that holds the record's length and the previous record's LSN.
 const RECORD_HEAD: usize = 16;
-/// Bytes that are compared at a time.
+/// Number of bytes compared at a time.
 const PIECE: usize = 1 << 20;
 
-/// The first of these positions, at which the segment's timeline was left, where that timeline's WAL ends in this copy.
+/// Returns the first of the timeline's `switch_points` at which its WAL ends in this copy of the segment.
 ///
 /// # Errors
-/// When it cannot be read.
-pub(super) fn find(file: &File, segment: Segment, left: &BTreeSet<Lsn>) -> io::Result<Option<Lsn>> {
-    for at in left {
+/// If the file cannot be read.
+pub(super) fn find(file: &File, segment: Segment, switch_points: &BTreeSet<Lsn>) -> io::Result<Option<Lsn>> {
+    for at in switch_points {
         if !goes_on(file, segment, *at)? {
             return Ok(Some(*at));
         }
@@ -30,60 +30,61 @@ pub(super) fn find(file: &File, segment: Segment, left: &BTreeSet<Lsn>) -> io::R
     Ok(None)
 }
 
-/// Whether two copies of a segment are equal up to a position in it.
+/// Whether two copies of a segment are equal up to the position `end`.
 ///
 /// # Errors
-/// When they cannot be read that far.
+/// If either file cannot be read that far.
 pub(super) fn are_equal(one: &File, other: &File, segment: Segment, end: Lsn) -> io::Result<bool> {
     let len = end.bytes_since(segment.start()).unwrap_or(0);
     let (mut first, mut second) = (vec![0; PIECE], vec![0; PIECE]);
     let mut at = 0;
     while at < len {
-        let now = usize::try_from(len - at).map_or(PIECE, |left| left.min(PIECE));
-        one.read_exact_at(&mut first[..now], at)?;
-        other.read_exact_at(&mut second[..now], at)?;
-        if first[..now] != second[..now] {
+        let step = usize::try_from(len - at).map_or(PIECE, |remaining| remaining.min(PIECE));
+        one.read_exact_at(&mut first[..step], at)?;
+        other.read_exact_at(&mut second[..step], at)?;
+        if first[..step] != second[..step] {
             return Ok(false);
         }
-        at += now as u64;
+        at += step as u64;
     }
     Ok(true)
 }
 
-/// Whether a server wrote more of the segment's timeline at that position.
+/// Whether the segment contains more WAL of its timeline at the position `at`.
 fn goes_on(file: &File, segment: Segment, at: Lsn) -> io::Result<bool> {
     let mut head = [0; WAL_HEADER_LEN];
     file.read_exact_at(&mut head, 0)?;
     let header = WalHeader::decode(&head).map_err(io::Error::other)?;
     let page = u64::from(header.block_len.max(1));
     let offset = at.bytes_since(segment.start()).unwrap_or(0);
-    let next = offset.next_multiple_of(page);
-    if next < u64::from(segment.size().bytes()) {
+    let next_page = offset.next_multiple_of(page);
+    if next_page < u64::from(segment.size().bytes()) {
         let mut head = [0; POSITION.end];
-        file.read_exact_at(&mut head, next)?;
+        file.read_exact_at(&mut head, next_page)?;
         let position = head[POSITION].first_chunk().copied().map(u64::from_le_bytes);
-        if position == Some(segment.start().0 + next) {
+        if position == Some(segment.start().0 + next_page) {
             return Ok(true);
         }
     }
-    // Records begin at multiples of eight: behind the last one there is room for nothing, or for that.
-    let room = usize::try_from(next - offset).map_or(RECORD_HEAD, |room| room.min(RECORD_HEAD));
+    // Records are aligned to 8 bytes, so the rest of the page is empty or holds at least a record's length field.
+    let available =
+        usize::try_from(next_page - offset).map_or(RECORD_HEAD, |available| available.min(RECORD_HEAD));
     let mut record = [0; RECORD_HEAD];
-    file.read_exact_at(&mut record[..room], offset)?;
-    Ok(is_record(&record[..room], segment, at))
+    file.read_exact_at(&mut record[..available], offset)?;
+    Ok(is_record(&record[..available], segment, at))
 }
 
-/// Whether these bytes begin a record that was written behind the WAL before that position. In what a recycled file held, the record
-/// before lies at least a whole segment back: servers recycle no later ones.
+/// Whether `bytes` begin a record that continues the WAL before `at`. In the leftovers of a recycled file, the previous
+/// record is at least a whole segment back, because servers do not recycle more recent segments.
 fn is_record(bytes: &[u8], segment: Segment, at: Lsn) -> bool {
     let len = bytes.first_chunk().copied().map_or(0, u32::from_le_bytes);
-    let before = bytes.get(8..).and_then(|rest| rest.first_chunk()).copied();
+    let prev_lsn = bytes.get(8..).and_then(|rest| rest.first_chunk()).copied();
     let oldest = segment
         .start()
         .0
         .saturating_sub(u64::from(segment.size().bytes()));
-    let is_next = |before| (oldest..at.0).contains(&u64::from_le_bytes(before));
-    len >= RECORD_MIN && before.is_none_or(is_next)
+    let is_next = |prev_lsn| (oldest..at.0).contains(&u64::from_le_bytes(prev_lsn));
+    len >= RECORD_MIN && prev_lsn.is_none_or(is_next)
 }
 
 #[cfg(test)]
@@ -98,7 +99,8 @@ mod tests {
         Segment::new(TimelineId::FIRST, 9, SegmentSize::new(LEN as u64).unwrap()).unwrap()
     }
 
-    /// A segment of a server of version 15 whose WAL ends at an offset; behind it another one's content.
+    /// Builds a PostgreSQL 15 segment whose WAL ends at the offset `at`, followed by leftovers of the segment that
+    /// began at `recycled`.
     fn ended(at: u64, recycled: u64) -> Vec<u8> {
         let start = segment().start().0;
         let mut bytes = Vec::with_capacity(LEN);
@@ -113,17 +115,17 @@ mod tests {
             head[36..40].copy_from_slice(&(PAGE as u32).to_le_bytes());
             bytes.extend(head);
         }
-        // Whatever stands there, a record of that file began where ours ended.
+        // Worst case: a record of the recycled file begins exactly where the new WAL ends.
         if !at.is_multiple_of(PAGE) {
             put_record(&mut bytes, at, recycled + at - 64);
         }
         bytes
     }
 
-    fn put_record(bytes: &mut [u8], at: u64, before: u64) {
+    fn put_record(bytes: &mut [u8], at: u64, prev_lsn: u64) {
         let at = at as usize;
         bytes[at..at + 4].copy_from_slice(&100_u32.to_le_bytes());
-        bytes[at + 8..at + 16].copy_from_slice(&before.to_le_bytes());
+        bytes[at + 8..at + 16].copy_from_slice(&prev_lsn.to_le_bytes());
     }
 
     fn file(bytes: &[u8]) -> File {
@@ -132,10 +134,13 @@ mod tests {
         file
     }
 
-    fn found(bytes: &[u8], left: &[u64]) -> Option<u64> {
+    fn found(bytes: &[u8], switch_points: &[u64]) -> Option<u64> {
         let start = segment().start();
-        let left = left.iter().map(|at| start.checked_add(*at).unwrap()).collect();
-        let end = find(&file(bytes), segment(), &left).unwrap();
+        let switch_points = switch_points
+            .iter()
+            .map(|at| start.checked_add(*at).unwrap())
+            .collect();
+        let end = find(&file(bytes), segment(), &switch_points).unwrap();
         end.map(|end| end.bytes_since(start).unwrap())
     }
 
@@ -148,7 +153,7 @@ mod tests {
         }
         let at = PAGE + 800;
         assert_eq!(found(&ended(at, 0), &[]), None);
-        // Left twice, and followed to the later place.
+        // With two switch points, the WAL continues past the first and ends at the second.
         assert_eq!(found(&ended(3 * PAGE, 0), &[at, 3 * PAGE]), Some(3 * PAGE));
     }
 
@@ -156,10 +161,11 @@ mod tests {
     fn what_its_server_wrote_behind_counts() {
         let at = PAGE + 800;
         let start = segment().start().0;
-        // On the same page, behind a record of this segment or of the one before, and on the next.
-        for before in [start + at - 64, start - 64] {
+        // More WAL on the same page, after a record of this segment or of the previous one; then more WAL on a later
+        // page.
+        for prev_lsn in [start + at - 64, start - 64] {
             let mut bytes = ended(at, 0);
-            put_record(&mut bytes, at, before);
+            put_record(&mut bytes, at, prev_lsn);
             assert_eq!(found(&bytes, &[at]), None);
         }
         assert_eq!(found(&ended(3 * PAGE, 0), &[at]), None);

@@ -1,11 +1,13 @@
-//! Empty files without names that clients hand over, so that what is fetched lies where it belongs.
+//! Empty, unnamed files that clients pass to the agent, so that fetched WAL is written directly to the destination's
+//! file system.
 
 use std::{fs::File, os::fd::OwnedFd, os::unix::fs::MetadataExt as _};
 
 /// `f_type` of FUSE.
 const FUSE_MAGIC: u64 = 0x6573_5546;
 
-/// An empty file of a client, on its own file system. Without a name, it goes with its last handle.
+/// An empty file of a client, on the client's file system. It has no name, so it is deleted when its last handle is
+/// closed.
 #[derive(Debug)]
 pub(super) struct Blank {
     file: File,
@@ -13,30 +15,31 @@ pub(super) struct Blank {
 }
 
 impl Blank {
-    /// Those of the handles that are such files of that user's; the others are closed. Blocks.
+    /// Keeps the handles that are empty, unnamed files owned by `caller`, and closes the others. Blocks.
     pub fn all(handles: Vec<OwnedFd>, caller: u32) -> Vec<Self> {
         let handles = handles.into_iter().map(File::from);
         handles.filter_map(|file| Self::of(file, caller)).collect()
     }
 
-    /// None of what has a name, has content, is no regular file or is somebody else's; nor one of a file system that a program of
-    /// the caller's serves, which may keep whoever writes or closes it waiting for ever.
+    /// Accepts only an empty, unnamed, regular file of `owner`. Files on FUSE are rejected, because the caller's own
+    /// program could block a write or a close forever.
     fn of(file: File, owner: u32) -> Option<Self> {
-        let kind = rustix::fs::fstatfs(&file).ok()?.f_type as u64 & 0xffff_ffff;
-        if kind == FUSE_MAGIC {
+        let fs_type = rustix::fs::fstatfs(&file).ok()?.f_type as u64 & 0xffff_ffff;
+        if fs_type == FUSE_MAGIC {
             return None;
         }
-        let about = file.metadata().ok()?;
-        let is_blank = about.is_file() && about.nlink() == 0 && about.len() == 0 && about.uid() == owner;
-        is_blank.then_some(Self { file, owner })
+        let metadata = file.metadata().ok()?;
+        let is_valid =
+            metadata.is_file() && metadata.nlink() == 0 && metadata.len() == 0 && metadata.uid() == owner;
+        is_valid.then_some(Self { file, owner })
     }
 
-    /// Whose it is.
+    /// The UID of the file's owner.
     pub fn owner(&self) -> u32 {
         self.owner
     }
 
-    /// The file.
+    /// Returns the underlying file.
     pub fn into_file(self) -> File {
         self.file
     }
@@ -49,22 +52,22 @@ mod tests {
 
     #[test]
     fn only_nameless_empty_files_of_the_caller_are_written_to() {
-        let own = rustix::process::geteuid().as_raw();
+        let uid = rustix::process::geteuid().as_raw();
         let dir = tempfile::tempdir().unwrap();
-        let blank = || tempfile::tempfile_in(dir.path()).unwrap();
+        let tmpfile = || tempfile::tempfile_in(dir.path()).unwrap();
         let named = File::create(dir.path().join("named")).unwrap();
-        let mut full = blank();
+        let mut full = tmpfile();
         full.write_all(b"x").unwrap();
         let (pipe, _) = std::io::pipe().unwrap();
-        let other: Vec<OwnedFd> = vec![
+        let rejected: Vec<OwnedFd> = vec![
             named.into(),
             full.into(),
             pipe.into(),
             File::open("/dev/null").unwrap().into(),
         ];
-        assert!(Blank::all(other, own).is_empty());
-        assert!(Blank::all(vec![blank().into()], own + 1).is_empty());
-        let found = Blank::all(vec![blank().into(), blank().into()], own);
-        assert_eq!(found.iter().map(Blank::owner).collect::<Vec<_>>(), [own, own]);
+        assert!(Blank::all(rejected, uid).is_empty());
+        assert!(Blank::all(vec![tmpfile().into()], uid + 1).is_empty());
+        let accepted = Blank::all(vec![tmpfile().into(), tmpfile().into()], uid);
+        assert_eq!(accepted.iter().map(Blank::owner).collect::<Vec<_>>(), [uid, uid]);
     }
 }

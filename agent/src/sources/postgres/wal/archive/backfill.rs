@@ -1,6 +1,6 @@
-//! After a promotion: hands in the segments that the old primary did not archive, while the new one still has them.
+//! After a promotion, archives the segments that the old primary did not archive, while the new primary still has them.
 //!
-//! A standby marks what it receives as archived, so its `archive_command` is never called for them.
+//! A standby marks the segments that it receives as archived, so its `archive_command` is never called for them.
 
 use super::{Archive, blocking};
 use crate::{error::Result, sources::postgres::wal::cluster_files::ClusterFiles};
@@ -12,14 +12,14 @@ use holdfast_net::{
 use holdfast_postgres::{TimelineId, WalFile};
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-/// How long it is tried while the controllers are away. After that the next push begins it again.
+/// How long to retry while the controllers are unreachable. After that, the next push restarts the backfill.
 const TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 impl Archive {
-    /// Keeps what the journal lacks of the WAL before that timeline.
-    pub(super) async fn backfill(self: Arc<Self>, place: (PathBuf, u32), timeline: TimelineId) {
+    /// Archives the segments from before `timeline` that are missing from the journal.
+    pub(super) async fn backfill(self: Arc<Self>, data_dir_and_uid: (PathBuf, u32), timeline: TimelineId) {
         let mut backoff = Backoff::within(TIMEOUT);
-        while let Err(error) = self.backfill_once(place.clone(), timeline).await {
+        while let Err(error) = self.backfill_once(data_dir_and_uid.clone(), timeline).await {
             if !error.kind().is_transient() || !backoff.pause().await {
                 tracing::warn!(%error, source = %self.source, "cannot archive WAL from before the promotion");
                 if error.kind().is_transient() {
@@ -45,18 +45,21 @@ impl Archive {
         })
         .await?;
         let connection = connect(&self.state.addresses, &self.tls, &ConnectOptions::default()).await?;
-        for some in inherited.chunks(JOURNAL_NAMES_ASKED) {
-            let known = self
+        for names in inherited.chunks(JOURNAL_NAMES_ASKED) {
+            let archived = self
                 .journal
-                .known(&connection, some.iter().map(WalFile::to_string).collect())
+                .known(&connection, names.iter().map(WalFile::to_string).collect())
                 .await?;
-            for name in some.iter().filter(|name| !known.contains_key(&name.to_string())) {
+            for name in names
+                .iter()
+                .filter(|name| !archived.contains_key(&name.to_string()))
+            {
                 match self.keep_one(Arc::clone(&files), *name).await {
                     Ok(()) => {
                         tracing::info!(source = %self.source, file = %name, "archived WAL from before the promotion")
                     }
                     Err(error) if error.kind().is_transient() => return Err(error),
-                    // It was recycled meanwhile.
+                    // The segment has been recycled in the meantime.
                     Err(error) => {
                         tracing::info!(%error, source = %self.source, file = %name, "skipping WAL from before the promotion")
                     }

@@ -1,8 +1,8 @@
-//! Out of the spool: file after file into pages of the journal, in the order of timelines and segments.
+//! Drains the spool: uploads its files into journal pages, ordered by timeline and segment.
 //!
-//! A file leaves the spool when the controllers have said that they hold it. One that the journal refuses for having another
-//! content under its name, or that the disk has damaged and the server has no more, goes aside: it keeps nobody else waiting,
-//! and somebody has to look at it. What only cannot be read now is tried again.
+//! A file leaves the spool when the controllers confirm that they have it. A file is set aside if the journal has
+//! different content under its name, or if it is damaged and the server no longer has it. It then blocks no other file,
+//! and needs an operator's attention. Temporary read errors are retried.
 
 use super::{
     Archive, PAUSE, Spooling, TRIES, blocking, candidates, duplicates::is_listed, stream_check::Verdict,
@@ -32,65 +32,65 @@ use std::{
 };
 use tokio::{sync::watch, time::Instant};
 
-/// Files and bytes of one page: its two syncs and its entry in the catalog are shared by several segments.
+/// Maximum files and bytes per page. Several segments share the cost of the page's two syncs and its catalog entry.
 const PAGE_FILES: usize = 4;
 const PAGE_BYTES: u64 = 64 << 20;
-/// Packs that are sent side by side; each is in memory whole.
+/// Number of packs that are uploaded in parallel. Each is held in memory.
 const SENDERS: usize = 2;
-/// Pauses while no controller takes anything: the first and the longest.
+/// The initial and the maximum pause between retries while the controllers accept nothing.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
-/// Longest that the drain stands back while file after file comes into an empty spool: both would share the same cores and
-/// disk, and what the server waits for is what keeps its own disk from filling up.
+/// Maximum time for which the drain yields while a burst of files enters an empty spool. Both compete for CPU and disk,
+/// and spooling has priority because it keeps the server's disk from filling up.
 const STAND_BACK: Duration = Duration::from_secs(5);
-/// Nothing came for so long: that was all for now.
+/// A burst has ended once no file has arrived for this long.
 const QUIET: Duration = Duration::from_millis(150);
-/// Where this share of the spool is full, room is made at once.
+/// The drain stops yielding once the spool holds more than its limit divided by this number.
 const STAND_BACK_SHARE: u64 = 4;
-/// How often it is said that nothing can be sent.
+/// How often a persistent upload failure is logged.
 const SAID_EVERY: Duration = Duration::from_secs(60);
 
-/// Lets a server that hands in file after file go first, for a short while.
+/// Delays the drain briefly while the server is pushing a burst of files.
 async fn stand_back(spooling: &Spooling, changes: &mut watch::Receiver<u64>) {
-    let end = Instant::now() + STAND_BACK;
+    let deadline = Instant::now() + STAND_BACK;
     loop {
         changes.borrow_and_update();
         let Fill { bytes, limit, .. } = spooling.spool.fill();
-        if bytes > limit / STAND_BACK_SHARE || Instant::now() >= end {
+        if bytes > limit / STAND_BACK_SHARE || Instant::now() >= deadline {
             return;
         }
-        let more = tokio::select! {
+        let changed = tokio::select! {
             () = spooling.stop.cancelled() => return,
-            more = tokio::time::timeout(QUIET, changes.changed()) => more,
+            changed = tokio::time::timeout(QUIET, changes.changed()) => changed,
         };
-        // One that takes long is still coming.
-        if more.is_err() && spooling.writing.try_lock().is_ok() {
+        // If a slow write is still in progress, the burst has not ended.
+        if changed.is_err() && spooling.writing.try_lock().is_ok() {
             return;
         }
     }
 }
 
-/// A file on its way.
+/// A spooled file that is being uploaded.
 struct Sending {
     name: String,
     held: Held,
     spooled: Spooled,
 }
 
-/// What kept files from being sent.
+/// The reason why an upload stopped.
 enum Stopped {
-    /// This one could not be read.
+    /// The file at this index could not be read.
     Unread(usize, AgentError),
-    /// A follower may still write the first one.
+    /// A follower may still be writing the first file.
     Streaming,
     Failed(AgentError),
 }
 
 impl Archive {
-    /// Sends what is spooled, until the agent ends. A spool that takes nothing more is given up once it is empty.
+    /// Uploads spooled files until the agent stops. A disabled spool is deregistered once it is empty.
     pub async fn drain(self: Arc<Self>) {
         let Some(spooling) = &self.spooling else { return };
         let mut changes = spooling.spool.changes();
-        let (mut pause, mut said) = (PAUSES.0, None::<Instant>);
+        let (mut pause, mut last_logged) = (PAUSES.0, None::<Instant>);
         while !spooling.stop.is_cancelled() {
             changes.borrow_and_update();
             match self.drain_some(spooling).await {
@@ -102,7 +102,7 @@ impl Archive {
                         spooling.is_reachable.store(true, Ordering::Relaxed);
                         continue;
                     }
-                    said = None;
+                    last_logged = None;
                     if self.is_given_up(spooling).await {
                         return;
                     }
@@ -116,13 +116,13 @@ impl Archive {
                     if error.kind().is_transient() {
                         spooling.is_reachable.store(false, Ordering::Relaxed);
                     }
-                    if said.is_none_or(|said| said.elapsed() >= SAID_EVERY) {
+                    if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= SAID_EVERY) {
                         let fill = spooling.spool.fill();
                         tracing::warn!(
                             %error, source = %self.source, files = fill.files, bytes = fill.bytes,
                             "cannot upload spooled WAL to the controllers; retrying"
                         );
-                        said = Some(Instant::now());
+                        last_logged = Some(Instant::now());
                     }
                     *spooling.trouble.lock() = Some(error.to_string());
                     if error.kind() == ErrorKind::Denied {
@@ -138,7 +138,7 @@ impl Archive {
         }
     }
 
-    /// Whether nothing more is to be spooled, and the controllers know that there is nothing.
+    /// Deregisters the spool with the controllers if it is disabled and empty. Returns whether the drain can stop.
     async fn is_given_up(&self, spooling: &Spooling) -> bool {
         if spooling.spool.fill().limit > 0 || !spooling.spool.is_empty() {
             return false;
@@ -147,54 +147,59 @@ impl Archive {
             Ok(()) => true,
             Err(error) => {
                 tracing::warn!(%error, source = %self.source, "cannot report the empty spool to the controllers");
-                // Told again when the agent starts.
+                // The deregistration is repeated when the agent next starts.
                 true
             }
         }
     }
 
-    /// Sends one page's files; whether there were any.
+    /// Uploads one page of files. Returns whether the spool had any.
     async fn drain_some(&self, spooling: &Spooling) -> Result<bool> {
         let next = spooling.spool.first(PAGE_FILES, PAGE_BYTES);
-        let Some((name, held)) = next.first().cloned() else {
+        let Some((name, entry)) = next.first().cloned() else {
             return Ok(false);
         };
-        if held.is_damaged {
-            self.rescue(spooling, &name, &held).await?;
+        if entry.is_damaged {
+            self.rescue(spooling, &name, &entry).await?;
             return Ok(true);
         }
         let spool = Arc::clone(&spooling.spool);
-        let run = blocking(move || sound(&spool, next)).await?;
-        let Some(first) = run.first() else {
-            // It was found to be damaged just now.
+        let batch = blocking(move || sound(&spool, next)).await?;
+        let Some(first) = batch.first() else {
+            // The first file has just been marked as damaged.
             return Ok(true);
         };
         let system_id = SystemId(first.spooled.note.system_id);
-        let run = Arc::new(run);
-        let mut turn = self.journal.turn.lock().await;
-        let mut left = TRIES;
+        let batch = Arc::new(batch);
+        let mut session_slot = self.journal.turn.lock().await;
+        let mut retries_left = TRIES;
         loop {
-            match self.send_run(&mut turn, spooling, system_id, &run).await {
+            match self
+                .send_run(&mut session_slot, spooling, system_id, &batch)
+                .await
+            {
                 Ok(()) => return Ok(true),
                 Err(Stopped::Streaming) => {
-                    drop(turn);
+                    drop(session_slot);
                     tokio::time::sleep(PAUSE).await;
                     return Ok(true);
                 }
-                Err(Stopped::Unread(at, error)) => {
-                    let Sending { name, held, .. } = &run[at];
-                    return unread(&spooling.spool, name, held, error).map(|()| true);
+                Err(Stopped::Unread(index, error)) => {
+                    let Sending {
+                        name, held: entry, ..
+                    } = &batch[index];
+                    return unread(&spooling.spool, name, entry, error).map(|()| true);
                 }
                 Err(Stopped::Failed(error))
-                    if left > 0 && is_over(&error) && !spooling.stop.is_cancelled() =>
+                    if retries_left > 0 && is_over(&error) && !spooling.stop.is_cancelled() =>
                 {
                     tracing::info!(%error, source = %self.source, "reopening the journal");
-                    *turn = None;
-                    left -= 1;
+                    *session_slot = None;
+                    retries_left -= 1;
                 }
                 Err(Stopped::Failed(error)) => {
-                    // Whatever it was, the next try begins with connections of its own.
-                    *turn = None;
+                    // After any other error, the next attempt uses new connections.
+                    *session_slot = None;
                     return Err(error);
                 }
             }
@@ -203,29 +208,32 @@ impl Archive {
 
     async fn send_run(
         &self,
-        turn: &mut Option<Opened>,
+        session_slot: &mut Option<Opened>,
         spooling: &Spooling,
         system_id: SystemId,
-        run: &Arc<Vec<Sending>>,
+        batch: &Arc<Vec<Sending>>,
     ) -> std::result::Result<(), Stopped> {
-        let open = self.open(turn, system_id).await.map_err(Stopped::Failed)?;
-        *spooling.sending.lock() = Some(open.over());
-        let names = run.iter().map(|file| file.name.clone()).collect();
-        let known = self
+        let session = self
+            .open(session_slot, system_id)
+            .await
+            .map_err(Stopped::Failed)?;
+        *spooling.sending.lock() = Some(session.over());
+        let names = batch.iter().map(|file| file.name.clone()).collect();
+        let archived = self
             .journal
-            .known(&open.connections[0], names)
+            .known(&session.connections[0], names)
             .await
             .map_err(Stopped::Failed)?;
         let mut new = Vec::new();
-        for (at, file) in run.iter().enumerate() {
-            let held = spooling.spool.held(&file.name);
-            if held.is_none_or(|held| held.generation != file.held.generation) {
-                // It has left in an earlier try.
+        for (index, file) in batch.iter().enumerate() {
+            let entry = spooling.spool.held(&file.name);
+            if entry.is_none_or(|entry| entry.generation != file.held.generation) {
+                // An earlier attempt has already removed this file.
                 continue;
             }
-            let Some(kept) = known.get(&file.name) else {
-                match self.check_spooled(open, spooling, (at, file)).await? {
-                    Verdict::Store => new.push(at),
+            let Some(archived_file) = archived.get(&file.name) else {
+                match self.check_spooled(session, spooling, (index, file)).await? {
+                    Verdict::Store => new.push(index),
                     Verdict::Redundant => self.sent(spooling, file)?,
                     Verdict::Differs => self.refused(spooling, file)?,
                     Verdict::Wait if new.is_empty() => return Err(Stopped::Streaming),
@@ -233,45 +241,49 @@ impl Archive {
                 }
                 continue;
             };
-            let note = &file.spooled.note;
-            let is_same = kept.len == note.len && kept.content[..] == note.content;
-            if is_same || self.is_kept_to_its_end(open, spooling, kept, (at, file)).await? {
+            let metadata = &file.spooled.note;
+            let is_same = archived_file.len == metadata.len && archived_file.content[..] == metadata.content;
+            if is_same
+                || self
+                    .is_kept_to_its_end(session, spooling, archived_file, (index, file))
+                    .await?
+            {
                 self.sent(spooling, file)?;
-            } else if is_listed(kept, &note.content) {
+            } else if is_listed(archived_file, &metadata.content) {
                 self.refused(spooling, file)?;
             } else {
-                // It is kept beside the other one, and refused then.
-                new.push(at);
+                // Upload it anyway. The controllers store it as a divergent copy, and then reject it.
+                new.push(index);
             }
         }
         if new.is_empty() {
             return Ok(());
         }
         tracing::debug!(target: "holdfast::phase", phase = "drain-send");
-        let remote = Arc::new(self.journal.remote(open));
-        let (files, chosen) = (Arc::clone(run), new.clone());
+        let remote = Arc::new(self.journal.remote(session));
+        let (files, chosen) = (Arc::clone(batch), new.clone());
         let uploaded = tokio::task::spawn_blocking(move || upload(&files, &chosen, &remote)).await;
         uploaded.map_err(|error| Stopped::Failed(AgentError::Internal(error.to_string())))??;
         let mut sealed = Vec::with_capacity(new.len());
-        for at in &new {
-            let file = run[*at].spooled.sealed();
-            sealed.push(file.map_err(|error| Stopped::Unread(*at, error))?);
+        for index in &new {
+            let file = batch[*index].spooled.sealed();
+            sealed.push(file.map_err(|error| Stopped::Unread(*index, error))?);
         }
         tracing::debug!(target: "holdfast::phase", phase = "drain-append");
-        let answer = self
+        let response = self
             .journal
-            .append(open, &sealed)
+            .append(session, &sealed)
             .await
             .map_err(Stopped::Failed)?;
         tracing::debug!(target: "holdfast::phase", phase = "drain-kept");
-        if answer.outcomes.len() != new.len() {
-            let why = "the controllers returned results for the wrong number of files".into();
-            return Err(Stopped::Failed(AgentError::Internal(why)));
+        if response.outcomes.len() != new.len() {
+            let message = "the controllers returned results for the wrong number of files".into();
+            return Err(Stopped::Failed(AgentError::Internal(message)));
         }
-        for (at, outcome) in new.iter().zip(&answer.outcomes) {
+        for (index, outcome) in new.iter().zip(&response.outcomes) {
             match outcome.state.as_str() {
-                "kept" | "there" => self.sent(spooling, &run[*at])?,
-                _ => self.refused(spooling, &run[*at])?,
+                "kept" | "there" => self.sent(spooling, &batch[*index])?,
+                _ => self.refused(spooling, &batch[*index])?,
             }
         }
         Ok(())
@@ -280,23 +292,23 @@ impl Archive {
     /// Compares a file whose name is not in the journal with the streamed WAL.
     async fn check_spooled(
         &self,
-        open: &Session,
+        session: &Session,
         spooling: &Spooling,
-        (at, file): (usize, &Sending),
+        (index, file): (usize, &Sending),
     ) -> std::result::Result<Verdict, Stopped> {
         let size = SegmentSize::new(file.spooled.note.len);
         let Ok(segment) = size.and_then(|size| Segment::parse(&file.name, size)) else {
             return Ok(Verdict::Store);
         };
-        if !self.may_be_streamed(open).await.map_err(Stopped::Failed)? {
+        if !self.may_be_streamed(session).await.map_err(Stopped::Failed)? {
             return Ok(Verdict::Store);
         }
         if self.is_being_streamed(segment) {
             return Ok(Verdict::Wait);
         }
-        let own = self.fetch_spooled(&file.name).await;
-        let own = own.and_then(|own| {
-            own.ok_or_else(|| {
+        let local_file = self.fetch_spooled(&file.name).await;
+        let local_file = local_file.and_then(|local_file| {
+            local_file.ok_or_else(|| {
                 Fault::new(
                     ErrorKind::NotFound,
                     format!("{} is missing from the spool", file.name),
@@ -304,38 +316,38 @@ impl Archive {
                 .into()
             })
         });
-        let own = own.map_err(|error| Stopped::Unread(at, error))?;
+        let local_file = local_file.map_err(|error| Stopped::Unread(index, error))?;
         let files = match self.server_files(spooling).await {
             Err(error) if error.kind() == ErrorKind::Io => return Err(Stopped::Failed(error)),
             files => files.ok(),
         };
-        self.check_stream(open, files, segment, own)
+        self.check_stream(session, files, segment, local_file)
             .await
             .map_err(Stopped::Failed)
     }
 
-    /// Whether all that counts of a segment is kept: see [`Self::ends_alike`].
+    /// Whether the relevant part of a segment is already archived; see [`Self::matches_to_timeline_end`].
     async fn is_kept_to_its_end(
         &self,
-        open: &Session,
+        session: &Session,
         spooling: &Spooling,
-        kept: &JournalFile,
-        (at, file): (usize, &Sending),
+        archived_file: &JournalFile,
+        (index, file): (usize, &Sending),
     ) -> std::result::Result<bool, Stopped> {
         let files = match self.server_files(spooling).await {
             Ok(files) => files,
             Err(error) if error.kind() == ErrorKind::Io => return Err(Stopped::Failed(error)),
-            // Nobody can tell any more where its timeline was left.
+            // Without the server's files, the point at which the timeline ended is unknown.
             Err(_) => return Ok(false),
         };
         let Ok(name @ WalFile::Segment(_)) = WalFile::parse(&file.name, files.size) else {
             return Ok(false);
         };
-        let own = self.fetch_spooled(&file.name).await;
-        let Some(own) = own.map_err(|error| Stopped::Unread(at, error))? else {
+        let local_file = self.fetch_spooled(&file.name).await;
+        let Some(local_file) = local_file.map_err(|error| Stopped::Unread(index, error))? else {
             return Ok(false);
         };
-        self.ends_alike(open, &files, kept, name, own)
+        self.ends_alike(session, &files, archived_file, name, local_file)
             .await
             .map_err(Stopped::Failed)
     }
@@ -360,25 +372,25 @@ impl Archive {
             .map_err(Stopped::Failed)
     }
 
-    /// The spooled copy of a file is damaged. If it still is when it is looked at again, the server's own goes in its place, if that
-    /// is still there.
-    async fn rescue(&self, spooling: &Spooling, name: &str, held: &Held) -> Result<()> {
-        let (spool, file, generation) = (Arc::clone(&spooling.spool), name.to_owned(), held.generation);
+    /// Handles a spooled file that is marked as damaged. If a second check confirms the damage, archives the server's
+    /// copy instead, provided that it still exists.
+    async fn rescue(&self, spooling: &Spooling, name: &str, entry: &Held) -> Result<()> {
+        let (spool, file, generation) = (Arc::clone(&spooling.spool), name.to_owned(), entry.generation);
         match blocking(move || spool.look_again(&file, generation)).await {
             Ok(()) => {
                 tracing::warn!(source = %self.source, file = name, "spooled WAL was reported as damaged but is intact");
-                // Should that go on, it does not at full speed.
+                // Pause to avoid a busy loop if this keeps happening.
                 tokio::time::sleep(PAUSES.0).await;
                 return Ok(());
             }
-            Err(error) if !is_damage(&error) && held.unread < UNREAD_MAX => {
+            Err(error) if !is_damage(&error) && entry.unread < UNREAD_MAX => {
                 spooling.spool.note_unread(name, generation);
                 return Err(error);
             }
             Err(_) => {}
         }
         let found = match self.server_files(spooling).await {
-            Ok(files) => server_copy(&files, name, held, &self.sealing())
+            Ok(files) => server_copy(&files, name, entry, &self.sealing())
                 .await
                 .map(|copy| (files, copy)),
             Err(error) => Err(error),
@@ -392,31 +404,32 @@ impl Archive {
                     "spooled WAL is damaged and the server no longer has it; it was set aside and is missing \
                      from the journal"
                 );
-                return spooling.spool.set_aside(name, held.generation);
+                return spooling.spool.set_aside(name, entry.generation);
             }
         };
-        let mut turn = self.journal.turn.lock().await;
-        let batch = Arc::new(vec![copy]);
-        match self.keep_batch(&mut turn, &files, &batch).await {
+        let mut session_slot = self.journal.turn.lock().await;
+        let copies = Arc::new(vec![copy]);
+        match self.keep_batch(&mut session_slot, &files, &copies).await {
             Ok(()) => {
                 tracing::warn!(source = %self.source, file = name, "spooled WAL was damaged; archived the server's copy instead");
-                spooling.spool.remove(name, held.generation)
+                spooling.spool.remove(name, entry.generation)
             }
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 tracing::error!(%error, source = %self.source, file = name, "spooled WAL was set aside");
-                spooling.spool.set_aside(name, held.generation)
+                spooling.spool.set_aside(name, entry.generation)
             }
             Err(error) => {
-                *turn = None;
+                *session_slot = None;
                 Err(error)
             }
         }
     }
 
-    /// The server's files: as the last client said, or one before the agent's last start.
+    /// Opens the server's files at the location given by the last client, which may date from before the agent's
+    /// restart.
     async fn server_files(&self, spooling: &Spooling) -> Result<Arc<ClusterFiles>> {
-        let seen = self.place.lock().clone();
-        let (data, uid) = seen.or_else(|| spooling.tail.place()).ok_or_else(|| {
+        let last_seen = self.place.lock().clone();
+        let (data, uid) = last_seen.or_else(|| spooling.tail.place()).ok_or_else(|| {
             AgentError::Invalid("the location of the server's files is no longer known".into())
         })?;
         let allow = self.allow();
@@ -424,57 +437,62 @@ impl Archive {
     }
 }
 
-/// Opens these files up to the first that cannot be read, or is of another cluster. Only the drain removes any: one that is gone is
-/// damaged as well.
+/// Opens the files up to the first one that is unreadable or belongs to another cluster. Only the drain removes files,
+/// so a missing file counts as damaged.
 fn sound(spool: &Spool, files: Vec<(String, Held)>) -> Result<Vec<Sending>> {
-    let mut run: Vec<Sending> = Vec::new();
-    for (name, held) in files {
-        // One that could not be read keeps none before it waiting.
-        if held.is_damaged || (held.unread > 0 && !run.is_empty()) {
+    let mut batch: Vec<Sending> = Vec::new();
+    for (name, entry) in files {
+        // A file that was unreadable before must not delay the files that precede it.
+        if entry.is_damaged || (entry.unread > 0 && !batch.is_empty()) {
             break;
         }
         match spool.read(&name) {
             Ok(spooled) => {
-                let is_other = |first: &Sending| first.spooled.note.system_id != spooled.note.system_id;
-                if run.first().is_some_and(is_other) {
+                let is_other_cluster =
+                    |first: &Sending| first.spooled.note.system_id != spooled.note.system_id;
+                if batch.first().is_some_and(is_other_cluster) {
                     break;
                 }
-                run.push(Sending { name, held, spooled });
+                batch.push(Sending {
+                    name,
+                    held: entry,
+                    spooled,
+                });
             }
-            Err(error) if run.is_empty() => return unread(spool, &name, &held, error).map(|()| run),
-            // Its own turn tells.
+            Err(error) if batch.is_empty() => return unread(spool, &name, &entry, error).map(|()| batch),
+            // The error is handled once this file is the first.
             Err(_) => break,
         }
     }
-    Ok(run)
+    Ok(batch)
 }
 
-/// Notes what is damaged. Anything else that kept a file from being read is an error, after which it is tried again.
-fn unread(spool: &Spool, name: &str, held: &Held, error: AgentError) -> Result<()> {
+/// Records a read error. A damaged file is marked as such. Any other error is returned, so that the file is retried.
+fn unread(spool: &Spool, name: &str, entry: &Held, error: AgentError) -> Result<()> {
     if is_damage(&error) {
         tracing::error!(%error, file = name, dir = %spool.dir().display(), "spooled WAL is damaged");
-        spool.note_damage(name, held.generation);
+        spool.note_damage(name, entry.generation);
         return Ok(());
     }
-    spool.note_unread(name, held.generation);
+    spool.note_unread(name, entry.generation);
     Err(error)
 }
 
-/// Sends the packs of these files, each checked right before. Blocks.
-fn upload(run: &[Sending], chosen: &[usize], remote: &GrpcRemote) -> std::result::Result<(), Stopped> {
+/// Uploads the packs of the chosen files, verifying each just before it is sent. Blocks.
+fn upload(batch: &[Sending], chosen: &[usize], remote: &GrpcRemote) -> std::result::Result<(), Stopped> {
     let packs: Vec<(usize, usize)> = chosen
         .iter()
-        .flat_map(|at| (0..run[*at].spooled.packs()).map(|pack| (*at, pack)))
+        .flat_map(|index| (0..batch[*index].spooled.packs()).map(|pack| (*index, pack)))
         .collect();
     let next = AtomicUsize::new(0);
-    let stopped = Mutex::new(None);
+    let first_error = Mutex::new(None);
     let work = || {
-        while stopped.lock().is_none() {
-            let Some((at, pack)) = packs.get(next.fetch_add(1, Ordering::Relaxed)).copied() else {
+        while first_error.lock().is_none() {
+            let Some((index, pack)) = packs.get(next.fetch_add(1, Ordering::Relaxed)).copied() else {
                 break;
             };
-            if let Err(why) = upload_pack(&run[at].spooled, at, pack, remote) {
-                stopped.lock().get_or_insert(why);
+            if let Err(error) = upload_pack(&batch[index].spooled, index, pack, remote) {
+                first_error.lock().get_or_insert(error);
             }
         }
     };
@@ -484,33 +502,34 @@ fn upload(run: &[Sending], chosen: &[usize], remote: &GrpcRemote) -> std::result
         }
         work();
     });
-    stopped.into_inner().map_or(Ok(()), Err)
+    first_error.into_inner().map_or(Ok(()), Err)
 }
 
 fn upload_pack(
     spooled: &Spooled,
-    at: usize,
+    index: usize,
     pack: usize,
     remote: &GrpcRemote,
 ) -> std::result::Result<(), Stopped> {
-    let unread = |error| Stopped::Unread(at, error);
-    let (id, bytes) = spooled.pack(pack).map_err(unread)?;
+    let unreadable = |error| Stopped::Unread(index, error);
+    let (id, bytes) = spooled.pack(pack).map_err(unreadable)?;
     match remote.upload(id, Bytes::from(bytes)) {
         Err(error) if error.kind() == ErrorKind::Conflict => {
-            // It came to them before, no page listed it in time, and garbage collection took it: that id is gone for ever.
+            // The pack was uploaded before, but no page referenced it in time and garbage collection deleted it. Its ID
+            // can never be reused.
             tracing::info!(%error, "uploading a spooled pack again");
-            let (id, bytes) = spooled.pack_anew(pack).map_err(unread)?;
+            let (id, bytes) = spooled.pack_anew(pack).map_err(unreadable)?;
             remote.upload(id, Bytes::from(bytes)).map_err(Stopped::Failed)
         }
         other => other.map_err(Stopped::Failed),
     }
 }
 
-/// The server's own copy of a file, if it is the same as far as that is known.
+/// Opens the server's copy of a file. If the spooled file's content hash is known, the copy must match it.
 async fn server_copy(
     files: &Arc<ClusterFiles>,
     name: &str,
-    held: &Held,
+    entry: &Held,
     sealing: &super::Sealing,
 ) -> Result<Candidate> {
     let parsed = WalFile::parse(name, files.size)?;
@@ -518,10 +537,10 @@ async fn server_copy(
         let opened = candidates(Arc::clone(files), vec![parsed]).await?.pop();
         opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?
     };
-    if let Some(content) = held.content {
+    if let Some(content) = entry.content {
         let (candidate, sealing) = (open().await?, sealing.clone());
-        let own = blocking(move || sealing.content(&candidate)).await?;
-        if own != content {
+        let local_file = blocking(move || sealing.content(&candidate)).await?;
+        if local_file != content {
             return Err(AgentError::Invalid(
                 "the server's copy has different content".into(),
             ));

@@ -1,7 +1,7 @@
-//! What becomes of a file whose name the journal has already.
+//! Handles a pushed file whose name is already in the journal.
 //!
-//! One name has one content, for ever. Only a timeline's last segment may differ where it is archived by several servers: each
-//! ends it where the timeline was left, and behind that stands what the recycled file held before (`timeline_end.rs`).
+//! The content under a name never changes. Only a timeline's last segment may differ between the servers that archive
+//! it: its WAL ends where the timeline ended, and the rest is leftover data from the recycled file (`timeline_end.rs`).
 
 use super::{Archive, blocking, divergent};
 use crate::{
@@ -20,72 +20,78 @@ use holdfast_postgres::WalFile;
 use holdfast_proto::v1::JournalFile;
 use std::{collections::HashMap, fs::File, sync::Arc};
 
-/// Below the agent's state, and of a source: what the journal has, while it is compared.
+/// The prefix of the temporary file that holds an archived file during a comparison. Each source has one in the state
+/// directory.
 const COMPARED: &str = "wal-compared";
 
 impl Archive {
-    /// Places in the batch of files that have to be handed in. The first must be kept, or be so already; others that the journal
-    /// knows are left to their own turn.
+    /// Returns the indexes of the batch's files that must be uploaded. The first file must end up archived. Other files
+    /// that the journal already has are checked when the server pushes them.
     pub(super) async fn judge(
         &self,
-        open: &Session,
+        session: &Session,
         files: &Arc<ClusterFiles>,
         known: &HashMap<String, JournalFile>,
         batch: &Arc<Vec<Candidate>>,
     ) -> Result<Vec<usize>> {
-        let kept = |at: usize| known.get(&batch[at].name.to_string());
-        if let Some(kept) = kept(0)
-            && self.is_other(open, files, kept, batch).await?
+        let archived = |index: usize| known.get(&batch[index].name.to_string());
+        if let Some(archived) = archived(0)
+            && self.is_other(session, files, archived, batch).await?
         {
-            // Alone: what follows it belongs to another past than the journal has.
+            // Upload it alone, because the following files belong to a different history than the journal's.
             return Ok(vec![0]);
         }
-        Ok((0..batch.len()).filter(|at| kept(*at).is_none()).collect())
+        Ok((0..batch.len())
+            .filter(|index| archived(*index).is_none())
+            .collect())
     }
 
-    /// Whether the first file has another content than is kept, and goes beside it.
+    /// Whether the first file differs from the archived one, and must be stored as a divergent copy.
     async fn is_other(
         &self,
-        open: &Session,
+        session: &Session,
         files: &Arc<ClusterFiles>,
-        kept: &JournalFile,
+        archived: &JournalFile,
         batch: &Arc<Vec<Candidate>>,
     ) -> Result<bool> {
-        let (sealing, hashed) = (self.sealing(), Arc::clone(batch));
-        let content = blocking(move || sealing.content(&hashed[0])).await?;
-        let wanted = &batch[0];
-        if kept.len == wanted.len && kept.content[..] == content {
+        let (sealing, shared_batch) = (self.sealing(), Arc::clone(batch));
+        let content = blocking(move || sealing.content(&shared_batch[0])).await?;
+        let pushed = &batch[0];
+        if archived.len == pushed.len && archived.content[..] == content {
             return Ok(false);
         }
-        let own = wanted.file.try_clone();
-        let own = own.map_err(AgentError::io("open", wanted.name.to_string().as_ref()))?;
-        if self.ends_alike(open, files, kept, wanted.name, own).await? {
+        let local_file = pushed.file.try_clone();
+        let local_file = local_file.map_err(AgentError::io("open", pushed.name.to_string().as_ref()))?;
+        if self
+            .ends_alike(session, files, archived, pushed.name, local_file)
+            .await?
+        {
             return Ok(false);
         }
-        if is_listed(kept, &content) {
-            return Err(divergent(&self.source, wanted.name));
+        if is_listed(archived, &content) {
+            return Err(divergent(&self.source, pushed.name));
         }
         Ok(true)
     }
 
-    /// Whether a segment is the one in which its timeline was left, equal to what is kept of it up to there, and without anything
-    /// that this timeline wrote behind: then all that counts of it is kept.
+    /// Whether a segment differs from the archived one only in irrelevant bytes. That is the case if its timeline ended
+    /// in it, both copies are equal up to that point, and the timeline wrote nothing after it.
     pub(super) async fn ends_alike(
         &self,
-        open: &Session,
+        session: &Session,
         files: &Arc<ClusterFiles>,
-        kept: &JournalFile,
+        archived: &JournalFile,
         name: WalFile,
-        own: File,
+        local_file: File,
     ) -> Result<bool> {
         let WalFile::Segment(segment) = name else {
             return Ok(false);
         };
-        let (files, own) = (Arc::clone(files), Arc::new(own));
-        let looked = Arc::clone(&own);
+        let (files, local_file) = (Arc::clone(files), Arc::new(local_file));
+        let shared_file = Arc::clone(&local_file);
         let end = blocking(move || {
-            let left = files.left_in(segment)?;
-            timeline_end::find(&looked, segment, &left)
+            let switch_points = files.left_in(segment)?;
+            timeline_end::find(&shared_file, segment, &switch_points)
                 .map_err(AgentError::io("read", name.to_string().as_ref()))
         });
         let Some(end) = end.await? else {
@@ -93,32 +99,32 @@ impl Archive {
         };
         let local = self.state.local_name(&self.source);
         let path = self.state.dir().join(format!("{COMPARED}.{local}"));
-        let (out, there) = nameless(&path)?;
-        let connections = open.connections.clone();
-        match bring(&self.state, connections, &self.source, kept, Arc::new(out)).await {
+        let (out, downloaded) = nameless(&path)?;
+        let connections = session.connections.clone();
+        match bring(&self.state, connections, &self.source, archived, Arc::new(out)).await {
             Err(error) if is_damage(&error) => {
                 tracing::warn!(%error, source = %self.source, file = %name, "cannot compare with the archived file");
                 return Ok(false);
             }
-            brought => brought?,
+            result => result?,
         }
-        let is_alike = blocking(move || {
-            timeline_end::are_equal(&own, &there, segment, end).map_err(AgentError::io("read", &path))
+        let is_equal = blocking(move || {
+            timeline_end::are_equal(&local_file, &downloaded, segment, end)
+                .map_err(AgentError::io("read", &path))
         })
         .await?;
-        if is_alike {
+        if is_equal {
             tracing::info!(
                 source = %self.source, file = %name, left_at = %end,
                 "the timeline ended in this segment; another server has already archived it up to that point"
             );
         }
-        Ok(is_alike)
+        Ok(is_equal)
     }
 }
 
-/// Whether that other content lies beside what is kept already. A full list takes no more: nothing is handed in that would only lie
-/// there.
-pub(super) fn is_listed(kept: &JournalFile, content: &[u8; 32]) -> bool {
-    let listed = &kept.divergent;
+/// Whether this content needs no upload as a divergent copy, because it is already listed or the list is full.
+pub(super) fn is_listed(archived: &JournalFile, content: &[u8; 32]) -> bool {
+    let listed = &archived.divergent;
     listed.len() >= JOURNAL_DIVERGENT_LISTED || listed.iter().any(|other| other[..] == content[..])
 }

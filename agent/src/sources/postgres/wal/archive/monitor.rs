@@ -1,4 +1,5 @@
-//! Watches a source's server, whether or not it pushes: what waits there, whether it archives, and which cluster it is.
+//! Monitors a source's server, even if it pushes nothing: its backlog of WAL, whether it archives, and which cluster it
+//! belongs to.
 
 use super::{Archive, blocking};
 use crate::{
@@ -21,16 +22,16 @@ use std::{sync::Arc, time::Duration};
 /// How long a refused segment is reported. A server pushes it again every minute.
 const REFUSAL_REPORTED: Duration = Duration::from_secs(5 * 60);
 
-/// What was last seen of a server.
+/// The last observed state of a server.
 #[derive(Default)]
 pub(super) struct Monitor {
     probe: Option<Probe>,
     ready: Ready,
-    /// Of the timeline that it pushes.
+    /// The history of the timeline that the server pushes.
     history: Option<TimelineHistory>,
-    /// The cluster whose pushes are taken without asking the server again.
+    /// The cluster whose pushes are accepted without querying the server again.
     admitted: Option<SystemId>,
-    /// Who pushed the last segment.
+    /// The postmaster that pushed the last segment.
     postmaster: Option<Postmaster>,
     /// Why the last push failed.
     trouble: Option<String>,
@@ -39,7 +40,7 @@ pub(super) struct Monitor {
 }
 
 impl Archive {
-    /// Asks the server for its state.
+    /// Queries the server's state.
     pub async fn probe(&self, section: &ClusterConfig) {
         let probe = Probe::of(section).await;
         self.monitor.lock().probe = probe;
@@ -59,31 +60,37 @@ impl Archive {
         })
     }
 
-    /// Refuses WAL of another cluster than the source's own server is of. While that does not answer, the journal decides.
+    /// Rejects WAL from a different cluster than that of the source's configured server. If that server does not
+    /// respond, only the journal's own check applies.
     pub async fn admit(&self, section: &ClusterConfig, files: &ClusterFiles) -> Result<()> {
-        let pushing = files.cluster.system_id;
-        if self.monitor.lock().admitted == Some(pushing) {
+        let pushed_id = files.cluster.system_id;
+        if self.monitor.lock().admitted == Some(pushed_id) {
             return Ok(());
         }
-        if let Some(own) = Probe::of(section).await.filter(|own| own.system_id != pushing) {
+        if let Some(configured) = Probe::of(section)
+            .await
+            .filter(|configured| configured.system_id != pushed_id)
+        {
             return Err(AgentError::Server {
                 action: "archive WAL",
                 message: format!(
                     "source {} is the cluster in {}, not the one in {}, which needs its own source; correct \
                      --source in its archive_command, or `connection` in agent.toml",
                     self.source,
-                    own.data_directory.display(),
+                    configured.data_directory.display(),
                     files.place.0.display()
                 ),
                 kind: ErrorKind::Conflict,
             });
         }
-        self.monitor.lock().admitted = Some(pushing);
+        self.monitor.lock().admitted = Some(pushed_id);
         Ok(())
     }
 
-    /// Notes a segment in which `wal_level` became minimal. That takes a restart; after a clean shutdown the record stands on the
-    /// first page of a segment, so only the first segment of each postmaster is read whole.
+    /// Records a segment in which `wal_level` became minimal.
+    ///
+    /// That change needs a restart, and after a clean shutdown its record is on the first page of a segment. Therefore
+    /// only the first segment of each postmaster is read in full.
     pub(super) async fn inspect(self: &Arc<Self>, files: &Arc<ClusterFiles>, name: WalFile) -> Result<()> {
         let WalFile::Segment(segment) = name else {
             return Ok(());
@@ -100,7 +107,7 @@ impl Archive {
                 .get(&this.source)
                 .is_some_and(|record| record.minimal_in > name)
             {
-                // The server was set back or made anew.
+                // The server was rolled back or recreated.
                 servers.update(&this.source, |record| record.minimal_in = None);
             }
             if is_restarted {
@@ -111,18 +118,18 @@ impl Archive {
         .await
     }
 
-    /// How a push ended.
+    /// Records the outcome of a push.
     pub(super) fn note_push(&self, error: Option<&AgentError>) {
         self.monitor.lock().trouble = error.map(ToString::to_string);
     }
 
-    /// The server is on another timeline.
+    /// Records that the server has switched to another timeline.
     pub(super) fn note_history(&self, history: TimelineHistory) {
         self.monitor.lock().history = Some(history);
         self.state.servers.refresh.notify_one();
     }
 
-    /// The part of a report that tells how far the source can be recovered.
+    /// The part of a report that shows how far the source can be recovered.
     pub fn server_report(&self) -> Queue {
         let minimal_in = self
             .state
@@ -131,7 +138,8 @@ impl Archive {
             .and_then(|record| record.minimal_in);
         let monitor = self.monitor.lock();
         let primary = monitor.probe.as_ref().filter(|probe| !probe.is_standby);
-        // Reasons may hold names of restore points, which are not for controllers.
+        // Omit the reasons for the branches. They may contain names of restore points, which the controllers must not
+        // see.
         let branches = monitor.history.iter().flat_map(TimelineHistory::branches);
         Queue {
             primary: primary.map(|probe| PrimaryState {
@@ -153,10 +161,10 @@ impl Archive {
         }
     }
 
-    /// What waits for the controllers; of the server's files, as they were when they were looked at.
+    /// The WAL that has not reached the controllers yet. The figures for the server's files date from the last refresh.
     pub fn waiting(&self) -> Waiting {
         let spooling = self.spooling.as_ref();
-        let (ready, trouble, not_allowed) = {
+        let (ready, last_error, not_allowed) = {
             let monitor = self.monitor.lock();
             (
                 monitor.ready,
@@ -179,19 +187,19 @@ impl Archive {
             ready_age: ready.age,
             trouble: spooling
                 .and_then(|spooling| spooling.trouble.lock().clone())
-                .or(trouble),
+                .or(last_error),
         }
     }
 
-    /// Looks at what the server has ready, and what lies aside. Blocks.
+    /// Counts the server's ready files and the spool's set-aside files. Blocks.
     pub fn look(&self) {
         let probe = self.monitor.lock().probe.clone();
         let data = match probe {
-            // What a standby has marked as ready waits for its promotion.
+            // Files that a standby has marked as ready are not archived until its promotion.
             Some(probe) => probe.is_archiving.then_some(probe.data_directory),
             None => self.place.lock().clone().map(|(data, _)| data),
         };
-        // No file is read but the control file, so whose they are does not matter.
+        // Only the control file is read, so the owner of the files does not matter.
         let ready =
             data.map(|data| ClusterFiles::open(&data, 0, &self.allow()).map(|files| files.ready_summary()));
         self.monitor.lock().not_allowed = match &ready {

@@ -1,4 +1,5 @@
-//! How much goes into one page beside the wanted file: less on a slow link, where a full page would never be kept in time.
+//! Adapts the size of journal pages to the link's speed. On a slow link, a full page would never be stored within the
+//! timeout.
 
 use super::TOGETHER;
 use std::{
@@ -6,14 +7,14 @@ use std::{
     time::Duration,
 };
 
-/// Bytes of segments that go into one page, if there are as many ready: one alone if it is larger.
+/// The initial budget of a page, in bytes of segments. A larger segment gets a page of its own.
 const PAGE_BYTES: u64 = 64 << 20;
 /// The size to which pages grow on a fast link. Nothing is compressed while a page is committed.
 const PAGE_BYTES_MAX: u64 = 256 << 20;
-/// A page that took this share of the time may be followed by one of twice its size.
+/// The budget grows to twice a page's size if that page took less than the timeout divided by this number.
 const QUICK_SHARE: u32 = 4;
 
-/// See the module.
+/// The number of bytes that the next page may contain.
 pub(super) struct PageRoom(AtomicU64);
 
 impl PageRoom {
@@ -21,21 +22,21 @@ impl PageRoom {
         Self(AtomicU64::new(PAGE_BYTES))
     }
 
-    /// Bytes of the next page.
+    /// The budget of the next page, in bytes.
     pub fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// A page of several files was not kept in time: each goes alone from now on.
+    /// Records that a page of several files timed out. Files are sent one at a time until the budget grows again.
     pub fn was_too_much(&self) {
         self.0.store(0, Ordering::Relaxed);
     }
 
-    /// A page of so many bytes was kept, and how long that took.
-    pub fn was_kept(&self, bytes: u64, took: Duration) {
-        if took < TOGETHER / QUICK_SHARE {
-            let more = bytes.saturating_mul(2).min(PAGE_BYTES_MAX);
-            self.0.fetch_max(more, Ordering::Relaxed);
+    /// Records the size of a stored page, and how long storing it took.
+    pub fn was_kept(&self, bytes: u64, elapsed: Duration) {
+        if elapsed < TOGETHER / QUICK_SHARE {
+            let doubled = bytes.saturating_mul(2).min(PAGE_BYTES_MAX);
+            self.0.fetch_max(doubled, Ordering::Relaxed);
         }
     }
 }
@@ -49,29 +50,29 @@ mod tests {
     #[test]
     fn on_a_slow_link_a_page_is_sent_in_vain_only_once() {
         for (secs, expected) in [(30, 0), (12, 0), (9, PAGE_BYTES), (0, PAGE_BYTES_MAX)] {
-            let room = PageRoom::new();
-            let mut in_vain = 0;
+            let budget = PageRoom::new();
+            let mut timeouts = 0;
             for _ in 0..20 {
-                let segments = (room.bytes() / SEGMENT).max(1);
-                let took = Duration::from_secs(secs * segments);
-                if segments > 1 && took > TOGETHER {
-                    in_vain += 1;
-                    room.was_too_much();
+                let segments = (budget.bytes() / SEGMENT).max(1);
+                let elapsed = Duration::from_secs(secs * segments);
+                if segments > 1 && elapsed > TOGETHER {
+                    timeouts += 1;
+                    budget.was_too_much();
                 } else {
-                    room.was_kept(segments * SEGMENT, took);
+                    budget.was_kept(segments * SEGMENT, elapsed);
                 }
             }
-            assert_eq!((room.bytes(), in_vain <= 1), (expected, true), "{secs} s each");
+            assert_eq!((budget.bytes(), timeouts <= 1), (expected, true), "{secs} s each");
         }
     }
 
     #[test]
     fn pages_grow_again_when_the_link_is_faster() {
-        let room = PageRoom::new();
-        room.was_too_much();
+        let budget = PageRoom::new();
+        budget.was_too_much();
         for (segments, secs, expected) in [(1, 9, 2), (2, 18, 2), (2, 4, 4), (4, 1, 8), (1, 1, 8)] {
-            room.was_kept(segments * SEGMENT, Duration::from_secs(secs));
-            assert_eq!(room.bytes(), expected * SEGMENT);
+            budget.was_kept(segments * SEGMENT, Duration::from_secs(secs));
+            assert_eq!(budget.bytes(), expected * SEGMENT);
         }
     }
 }

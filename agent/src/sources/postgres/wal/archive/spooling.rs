@@ -1,4 +1,5 @@
-//! Into the spool first: a file that is durable there is archived for the server, and goes to the controllers by itself.
+//! Writes pushed files to the spool. A file that is durable there is reported to the server as archived, and is
+//! uploaded in the background.
 
 use super::{
     super::{spool::Spool, spool_record::Tail, spool_registration::Told},
@@ -32,55 +33,62 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Files that are spooled before the server asks for them: it starts a program for each, so that the cores would wait.
+/// Maximum number of files that are spooled before the server pushes them. The server starts a process for each file,
+/// which would leave the CPUs idle.
 const AHEAD_FILES: usize = 16;
-/// How much of a spool these may fill: the rest is for what is asked for.
+/// The fraction of the spool that such files may fill. The rest is reserved for pushed files.
 const AHEAD_SHARE: (u64, u64) = (3, 4);
-/// Longest that the journal is asked whether it has files of these names. If it does not answer, it is asked when it gets them.
+/// Timeout for checking whether the journal already has some files. Without a response, they are checked when they are
+/// uploaded.
 const ASK_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Pauses between tries to tell the controllers of the spool: the first and the longest.
+/// The initial and the maximum pause between attempts to register the spool with the controllers.
 const CONFIRM_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
-/// Longest that the controllers are told of an empty spool when the agent ends.
+/// Timeout for deregistering an empty spool when the agent stops.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// A spool and who uses it.
+/// A spool, and the state shared by the tasks that fill and drain it.
 pub(in crate::sources::postgres::wal) struct Spooling {
     pub(super) spool: Arc<Spool>,
     pub(super) tail: Tail,
     told: Told,
-    /// Ends all that goes on in the background.
+    /// Stops all background tasks.
     pub(super) stop: CancellationToken,
-    /// Who holds it writes, and nobody else until that has ended, whoever still waits for it. True when nothing may be written any
-    /// more.
+    /// The write lock. It is held until a write ends, even if its push was abandoned. The value is true once the spool
+    /// is closed for writing.
     pub(super) writing: Arc<AsyncMutex<bool>>,
     is_ahead: AtomicBool,
-    /// The controllers answered last time.
+    /// The last request to the controllers received a response.
     pub(super) is_reachable: AtomicBool,
-    /// The controllers refused to take anything: this agent serves the source no more. What waits stays; nothing joins it.
+    /// The controllers denied access, because this agent no longer serves the source. Spooled files are kept, but no
+    /// new ones are accepted.
     pub(super) is_refused: AtomicBool,
     asking: AsyncMutex<Option<Connection>>,
-    /// Why nothing gets to the controllers, if so.
+    /// The reason why uploads are failing, if they are.
     pub(super) trouble: Mutex<Option<String>>,
-    /// Ends what is being sent.
+    /// The flag that cancels the upload in progress.
     pub(super) sending: Mutex<Option<Arc<AtomicBool>>>,
     fetched: AtomicU64,
 }
 
-/// What became of a file that was to be spooled.
+/// The outcome of an attempt to spool a file.
 enum Put {
     Kept,
-    /// The journal has something under that name, or the spool cannot be used: straight to the controllers.
+    /// Upload the file directly, because the journal already has its name or the spool cannot be used.
     Straight,
-    /// There is no room now.
+    /// The spool is currently full.
     Full(AgentError),
 }
 
 impl Spooling {
-    pub(in crate::sources::postgres::wal) fn new(spool: Spool, tail: Tail, stop: CancellationToken) -> Self {
+    pub(in crate::sources::postgres::wal) fn new(
+        spool: Spool,
+        record: Tail,
+        stop: CancellationToken,
+    ) -> Self {
         Self {
             spool: Arc::new(spool),
-            tail,
+            tail: record,
             told: Told::new(),
             stop,
             writing: Arc::default(),
@@ -100,52 +108,52 @@ impl Spooling {
 }
 
 impl Archive {
-    /// Whose it is.
+    /// The source that this archive belongs to.
     pub fn source(&self) -> &SourceRef {
         &self.source
     }
 
-    /// What the controllers know the spool by.
+    /// The ID under which the spool is registered with the controllers.
     pub fn mark(&self) -> Option<[u8; 16]> {
         self.spooling.as_ref().and_then(|spooling| spooling.tail.mark())
     }
 
-    /// Whether the spool has the file now; false when it has to go to the controllers at once.
+    /// Spools a file. Returns `false` if it must be uploaded directly instead.
     ///
     /// # Errors
-    /// When it is there with another content; when the spool is full for long, and why.
+    /// If the spool has different content under that name, or stays full for too long.
     pub(super) async fn into_spool(
         self: &Arc<Self>,
         spooling: &Spooling,
         files: &Arc<ClusterFiles>,
-        wanted: &Candidate,
+        pushed: &Candidate,
     ) -> Result<bool> {
         let deadline = Instant::now() + PATIENCE;
         let mut changes = spooling.spool.changes();
         loop {
             changes.borrow_and_update();
-            let full = match self.put(spooling, files, wanted).await? {
+            let full = match self.put(spooling, files, pushed).await? {
                 Put::Kept => {
                     spooling.told.wait(deadline).await?;
-                    self.go_ahead(spooling, files, wanted.name);
+                    self.go_ahead(spooling, files, pushed.name);
                     return Ok(true);
                 }
                 Put::Straight => return Ok(false),
                 Put::Full(error) => error,
             };
-            // In order: nothing overtakes what waits. With nothing there, the spool has no say.
+            // Preserve the order: no file may overtake the spooled ones. If none is waiting, upload directly.
             if spooling.spool.is_drained() {
                 return Ok(false);
             }
             tracing::debug!(error = %full, source = %self.source, "the spool is full");
             let waited = tokio::time::timeout_at(deadline, changes.changed()).await;
             if !matches!(waited, Ok(Ok(()))) {
-                let why = spooling.trouble.lock().clone();
-                let why = why.map_or_else(String::new, |why| format!(" ({why})"));
+                let reason = spooling.trouble.lock().clone();
+                let reason = reason.map_or_else(String::new, |reason| format!(" ({reason})"));
                 return Err(AgentError::Server {
                     action: "archive WAL",
                     message: format!(
-                        "{full}, and the controllers are not accepting WAL{why}; the server will retry"
+                        "{full}, and the controllers are not accepting WAL{reason}; the server will retry"
                     ),
                     kind: ErrorKind::Unavailable,
                 });
@@ -157,33 +165,33 @@ impl Archive {
         self: &Arc<Self>,
         spooling: &Spooling,
         files: &Arc<ClusterFiles>,
-        wanted: &Candidate,
+        pushed: &Candidate,
     ) -> Result<Put> {
         let mut changes = spooling.spool.changes();
-        let writing = loop {
+        let write_guard = loop {
             changes.borrow_and_update();
-            if self.is_held(spooling, files, wanted).await? {
+            if self.is_held(spooling, files, pushed).await? {
                 return Ok(Put::Kept);
             }
-            // Who writes now may write this very file.
+            // The current writer may be writing this same file.
             tokio::select! {
-                writing = Arc::clone(&spooling.writing).lock_owned() => break writing,
+                write_guard = Arc::clone(&spooling.writing).lock_owned() => break write_guard,
                 _ = changes.changed() => {}
             }
         };
-        if self.is_held(spooling, files, wanted).await? {
+        if self.is_held(spooling, files, pushed).await? {
             return Ok(Put::Kept);
         }
-        if *writing {
+        if *write_guard {
             return Err(unavailable("the agent is shutting down"));
         }
         if spooling.is_refused.load(Ordering::Relaxed) {
-            let why = spooling.trouble.lock().clone().unwrap_or_default();
+            let reason = spooling.trouble.lock().clone().unwrap_or_default();
             return Err(AgentError::NotAllowed(format!(
-                "the controllers are not accepting the spooled WAL: {why}"
+                "the controllers are not accepting the spooled WAL: {reason}"
             )));
         }
-        if !spooling.takes() || !spooling.spool.could_take(wanted.len) {
+        if !spooling.takes() || !spooling.spool.could_take(pushed.len) {
             return Ok(if spooling.spool.is_drained() {
                 Put::Straight
             } else {
@@ -199,58 +207,58 @@ impl Archive {
             tracing::info!(%error, source = %self.source, "the spool cannot be used yet");
             return Ok(Put::Straight);
         }
-        let name = wanted.name.to_string();
-        let known = self.in_journal(spooling, vec![name.clone()]).await;
+        let name = pushed.name.to_string();
+        let archived = self.in_journal(spooling, vec![name.clone()]).await;
         // A streamed source spools only during an outage, so that the server learns of a segment that differs from the stream.
         let is_direct = self.journal.is_followed()
             && spooling.is_reachable.load(Ordering::Relaxed)
             && spooling.spool.is_drained();
-        if is_direct || known.contains_key(&name) {
+        if is_direct || archived.contains_key(&name) {
             return Ok(Put::Straight);
         }
-        let file = one(files, wanted.name).await?;
-        self.write(spooling, files, vec![file], writing).await
+        let file = one(files, pushed.name).await?;
+        self.write(spooling, files, vec![file], write_guard).await
     }
 
-    /// Whether the spool has that file, undamaged.
+    /// Whether the spool has an undamaged copy of the file.
     ///
     /// # Errors
-    /// `Conflict` when it has another content.
+    /// `Conflict` if the spooled content differs.
     async fn is_held(
         &self,
         spooling: &Spooling,
         files: &Arc<ClusterFiles>,
-        wanted: &Candidate,
+        pushed: &Candidate,
     ) -> Result<bool> {
-        let name = wanted.name.to_string();
-        // What cannot be read is written anew: the server still has it.
-        let is_good = |held: &Held| !held.is_damaged && held.unread == 0;
-        let Some(mut held) = spooling.spool.held(&name).filter(is_good) else {
+        let name = pushed.name.to_string();
+        // An unreadable copy is written again, since the server still has the file.
+        let is_good = |entry: &Held| !entry.is_damaged && entry.unread == 0;
+        let Some(mut entry) = spooling.spool.held(&name).filter(is_good) else {
             return Ok(false);
         };
-        if held.content.is_none() {
-            // It could not be read when the agent started.
-            let (spool, file, generation) = (Arc::clone(&spooling.spool), name.clone(), held.generation);
+        if entry.content.is_none() {
+            // The file could not be read when the agent started.
+            let (spool, file, generation) = (Arc::clone(&spooling.spool), name.clone(), entry.generation);
             match blocking(move || spool.look_again(&file, generation)).await {
                 Err(error) if !is_damage(&error) => return Err(error),
                 Err(_) => return Ok(false),
                 Ok(()) => {}
             }
-            let Some(read) = spooling.spool.held(&name) else {
+            let Some(rechecked) = spooling.spool.held(&name) else {
                 return Ok(false);
             };
-            held = read;
+            entry = rechecked;
         }
-        let is_same = held.stamp == Some(wanted.stamp())
-            || held.content == Some(self.content_of(files, wanted.name).await?);
+        let is_same = entry.stamp == Some(pushed.stamp())
+            || entry.content == Some(self.content_of(files, pushed.name).await?);
         if !is_same {
-            return Err(divergent(&self.source, wanted.name));
+            return Err(divergent(&self.source, pushed.name));
         }
-        spooling.spool.note_stamp(&name, wanted.stamp());
+        spooling.spool.note_stamp(&name, pushed.stamp());
         Ok(true)
     }
 
-    /// The controllers know that WAL of this cluster may wait here.
+    /// Ensures that the controllers know that WAL of this cluster may be waiting in the spool.
     async fn announced(&self, spooling: &Spooling, files: &ClusterFiles) -> Result<()> {
         let system_id = files.cluster.system_id;
         if spooling.tail.is_known(system_id) {
@@ -269,28 +277,28 @@ impl Archive {
         spooling.tail.announce(system_id, files.place.clone()).await
     }
 
-    /// Writes these files, in their order as far as it goes.
+    /// Writes the files to the spool in order, up to the first failure.
     async fn write(
         &self,
         spooling: &Spooling,
         files: &ClusterFiles,
-        these: Vec<Candidate>,
-        writing: OwnedMutexGuard<bool>,
+        batch: Vec<Candidate>,
+        write_guard: OwnedMutexGuard<bool>,
     ) -> Result<Put> {
         let (spool, sealing) = (Arc::clone(&spooling.spool), self.sealing());
         let system_id = files.cluster.system_id.0;
         let stop = spooling.stop.clone();
-        let is_ahead = these.len() > 1;
+        let is_ahead = batch.len() > 1;
         tracing::debug!(target: "holdfast::phase", phase = "spool-seal");
-        let (_, failed) = tokio::task::spawn_blocking(move || {
-            // A push that is given up does not end what was begun for it.
-            let _writing = writing;
-            // What somebody waits for is written all the same.
-            spool.put_all(&sealing, &these, system_id, &|| is_ahead && stop.is_cancelled())
+        let (_, failure) = tokio::task::spawn_blocking(move || {
+            // Hold the lock until the write ends, even if the push is abandoned.
+            let _writing = write_guard;
+            // A shutdown interrupts only spooling ahead. A pushed file is still written.
+            spool.put_all(&sealing, &batch, system_id, &|| is_ahead && stop.is_cancelled())
         })
         .await
         .map_err(|error| AgentError::Internal(error.to_string()))?;
-        match failed {
+        match failure {
             None => Ok(Put::Kept),
             Some(error) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Io) => {
                 tracing::info!(%error, source = %self.source, "cannot spool WAL at the moment");
@@ -307,44 +315,45 @@ impl Archive {
             .map_err(|error| AgentError::Internal(error.to_string()))?
     }
 
-    /// What the journal has of these names, as far as it answers soon. Where it does not, the answer comes when it gets them.
+    /// Looks up names in the journal. Returns nothing if there is no prompt response; the files are then checked when
+    /// they are uploaded.
     async fn in_journal(&self, spooling: &Spooling, names: Vec<String>) -> HashMap<String, JournalFile> {
         debug_assert!(names.len() <= JOURNAL_NAMES_ASKED);
         if !spooling.is_reachable.load(Ordering::Relaxed) {
             return HashMap::new();
         }
-        let mut asking = spooling.asking.lock().await;
-        let asked = async {
-            let connection = match &*asking {
+        let mut cached = spooling.asking.lock().await;
+        let lookup = async {
+            let connection = match &*cached {
                 Some(connection) => connection.clone(),
                 None => connect(&self.state.addresses, &self.tls, &ConnectOptions::default()).await?,
             };
-            let known = self.journal.known(&connection, names).await?;
-            Ok::<_, AgentError>((connection, known))
+            let archived = self.journal.known(&connection, names).await?;
+            Ok::<_, AgentError>((connection, archived))
         };
-        match tokio::time::timeout(ASK_PATIENCE, asked).await {
-            Ok(Ok((connection, known))) => {
-                *asking = Some(connection);
-                known
+        match tokio::time::timeout(ASK_PATIENCE, lookup).await {
+            Ok(Ok((connection, archived))) => {
+                *cached = Some(connection);
+                archived
             }
             Ok(Err(_)) | Err(_) => {
-                *asking = None;
-                // The drain says when they are back.
+                *cached = None;
+                // The drain resets this once the controllers respond again.
                 spooling.is_reachable.store(false, Ordering::Relaxed);
                 HashMap::new()
             }
         }
     }
 
-    /// Spools what the server has ready beside that file, until it has asked for something that is not there.
-    fn go_ahead(self: &Arc<Self>, spooling: &Spooling, files: &Arc<ClusterFiles>, but: WalFile) {
+    /// Starts spooling the server's other ready files in the background, unless that is already running.
+    fn go_ahead(self: &Arc<Self>, spooling: &Spooling, files: &Arc<ClusterFiles>, except: WalFile) {
         if spooling.is_ahead.swap(true, Ordering::AcqRel) {
             return;
         }
         let (this, files) = (Arc::clone(self), Arc::clone(files));
         tokio::spawn(async move {
             let Some(spooling) = &this.spooling else { return };
-            if let Err(error) = this.spool_ahead(spooling, &files, but).await {
+            if let Err(error) = this.spool_ahead(spooling, &files, except).await {
                 tracing::debug!(%error, source = %this.source, "stopped spooling WAL ahead");
             }
             spooling.is_ahead.store(false, Ordering::Release);
@@ -355,49 +364,53 @@ impl Archive {
         self: &Arc<Self>,
         spooling: &Spooling,
         files: &Arc<ClusterFiles>,
-        but: WalFile,
+        except: WalFile,
     ) -> Result<()> {
         loop {
-            let listed = Arc::clone(files);
-            let ready = tokio::task::spawn_blocking(move || listed.ready(but, AHEAD_FILES))
+            let cluster_files = Arc::clone(files);
+            let ready = tokio::task::spawn_blocking(move || cluster_files.ready(except, AHEAD_FILES))
                 .await
                 .map_err(|error| AgentError::Internal(error.to_string()))?;
             let is_new = |name: &WalFile| spooling.spool.held(&name.to_string()).is_none();
             let ready: Vec<WalFile> = ready.into_iter().filter(is_new).collect();
             let names = ready.iter().map(WalFile::to_string).collect();
-            let known = self.in_journal(spooling, names).await;
-            let writing = Arc::clone(&spooling.writing).lock_owned().await;
-            let is_known = spooling.tail.is_known(files.cluster.system_id);
-            if *writing || !is_known || spooling.is_refused.load(Ordering::Relaxed) {
+            let archived = self.in_journal(spooling, names).await;
+            let write_guard = Arc::clone(&spooling.writing).lock_owned().await;
+            let is_registered = spooling.tail.is_known(files.cluster.system_id);
+            if *write_guard || !is_registered || spooling.is_refused.load(Ordering::Relaxed) {
                 return Ok(());
             }
-            let is_new = |name: &WalFile| !known.contains_key(&name.to_string()) && is_new(name);
+            let is_new = |name: &WalFile| !archived.contains_key(&name.to_string()) && is_new(name);
             let ready = ready.into_iter().filter(is_new).collect();
             let Fill { bytes, limit, .. } = spooling.spool.fill();
-            let mut room = (limit / AHEAD_SHARE.1 * AHEAD_SHARE.0).saturating_sub(bytes);
-            let mut these = Vec::new();
-            // What cannot be read is left to its own turn.
+            let mut bytes_left = (limit / AHEAD_SHARE.1 * AHEAD_SHARE.0).saturating_sub(bytes);
+            let mut batch = Vec::new();
+            // An unreadable file is skipped until the server pushes it.
             for candidate in candidates(Arc::clone(files), ready).await?.into_iter().flatten() {
-                let Some(left) = room.checked_sub(candidate.len) else {
+                let Some(remaining) = bytes_left.checked_sub(candidate.len) else {
                     break;
                 };
-                room = left;
-                these.push(candidate);
+                bytes_left = remaining;
+                batch.push(candidate);
             }
-            if these.is_empty() || !matches!(self.write(spooling, files, these, writing).await?, Put::Kept) {
+            if batch.is_empty()
+                || !matches!(self.write(spooling, files, batch, write_guard).await?, Put::Kept)
+            {
                 return Ok(());
             }
         }
     }
 
-    /// The agent has connected to controllers: they may not know any more what they should of the spool.
+    /// Schedules a new registration after the agent has connected, because the controllers may have lost the spool
+    /// record.
     pub fn doubt_tail(&self) {
         if let Some(spooling) = &self.spooling {
             spooling.told.connected();
         }
     }
 
-    /// Tells the controllers of the spool after each connection until they know, as long as the agent runs.
+    /// Registers the spool after each connection to the controllers, retrying until it succeeds. Runs until the agent
+    /// stops.
     pub async fn confirm_tail(self: Arc<Self>) {
         let Some(spooling) = &self.spooling else { return };
         let mut pause = CONFIRM_PAUSES.0;
@@ -425,18 +438,18 @@ impl Archive {
         }
     }
 
-    /// The file from the spool, checked, if it is there.
+    /// Returns a verified copy of a file, if it is in the spool.
     ///
     /// # Errors
-    /// `Corrupt` when it is damaged, or was set aside.
+    /// `Corrupt` if it is damaged or was set aside.
     pub async fn fetch_spooled(&self, name: &str) -> Result<Option<File>> {
         let Some(spooling) = &self.spooling else {
             return Ok(None);
         };
         let (spool, name) = (Arc::clone(&spooling.spool), name.to_owned());
         if spool.held(&name).is_none() {
-            let looked = tokio::task::spawn_blocking(move || spool.check_aside(&name)).await;
-            return looked
+            let checked = tokio::task::spawn_blocking(move || spool.check_aside(&name)).await;
+            return checked
                 .map_err(|error| AgentError::Internal(error.to_string()))?
                 .map(|()| None);
         }
@@ -447,18 +460,18 @@ impl Archive {
             .map_err(|error| AgentError::Internal(error.to_string()))?
         {
             Ok(file) => Ok(Some(file)),
-            // It has come to the controllers just now.
+            // The file has just been uploaded and removed.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Ends spooling, because the agent ends. With nothing left, the controllers hear that there is nothing.
+    /// Stops spooling when the agent stops. An empty spool is deregistered with the controllers.
     pub async fn close_spool(&self) {
         let Some(spooling) = &self.spooling else { return };
         spooling.stop.cancel();
-        if let Some(sending) = &*spooling.sending.lock() {
-            sending.store(true, Ordering::Relaxed);
+        if let Some(cancel_upload) = &*spooling.sending.lock() {
+            cancel_upload.store(true, Ordering::Relaxed);
         }
         *spooling.writing.lock().await = true;
         if spooling.spool.is_empty() {
@@ -472,10 +485,10 @@ impl Archive {
     }
 }
 
-fn unavailable(why: &str) -> AgentError {
+fn unavailable(reason: &str) -> AgentError {
     AgentError::Server {
         action: "spool WAL",
-        message: why.to_owned(),
+        message: reason.to_owned(),
         kind: ErrorKind::Unavailable,
     }
 }

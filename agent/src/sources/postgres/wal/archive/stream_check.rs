@@ -1,7 +1,8 @@
-//! Compares a finished segment with the WAL that was streamed under its name, before it is archived.
+//! Before a finished segment is archived, compares it with the WAL that was streamed under its name.
 //!
-//! A finished segment replaces those bytes: readers prefer it, and the controllers trim its frames. They have no keys, so only the
-//! agent can compare. The follower needs none of this, because it archives the bytes that it streamed.
+//! A finished segment replaces the streamed bytes: readers prefer it, and the controllers trim its frames. The
+//! controllers have no keys, so only the agent can compare the two. The follower skips this check, because it archives
+//! the bytes that it streamed.
 
 use super::{Archive, blocking};
 use crate::{
@@ -21,31 +22,32 @@ use holdfast_restore::StreamReader;
 use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// A stream with a newer record than this still has a writer. Followers send a heartbeat every second.
+/// A stream whose last record is younger than this still has a writer. Followers send a heartbeat every second.
 const LIVE_MS: u64 = 5000;
-/// The longest wait to learn whether the journal has a stream.
+/// Timeout for checking whether the journal has a stream.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What to do with a segment whose name is not in the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It contains every streamed byte.
+    /// The segment contains every streamed byte, and can be stored.
     Store,
-    /// Its timeline ended in it, and the stream has all of its WAL and more. It is acknowledged without being stored.
+    /// The segment's timeline ended in it, and the stream has all of its WAL and more. It is acknowledged without being
+    /// stored.
     Redundant,
     /// A follower may still add bytes that cannot be compared yet, and will archive the segment itself.
     Wait,
-    /// It must not be stored.
+    /// The segment differs from the stream, and must not be stored.
     Differs,
 }
 
 impl Archive {
     /// Whether the journal can contain streamed WAL. Without a follower, the controllers are asked once per start of the agent.
-    pub(super) async fn may_be_streamed(&self, open: &Session) -> Result<bool> {
+    pub(super) async fn may_be_streamed(&self, session: &Session) -> Result<bool> {
         if self.journal.is_followed() {
             return Ok(true);
         }
-        let ask = || async { within(LOOKUP_TIMEOUT, self.streams(open).exist()).await };
+        let ask = || async { within(LOOKUP_TIMEOUT, self.streams(session).exist()).await };
         self.was_streamed.get_or_try_init(ask).await.copied()
     }
 
@@ -55,17 +57,18 @@ impl Archive {
         position.is_some_and(|at| at.stream == stream_of(segment) && Some(Lsn(at.offset)) < segment.end())
     }
 
-    /// Compares `own`, a copy of the segment, with the stream. `files` are those of its server, if they can still be read.
+    /// Compares `local_file`, a copy of the segment, with the stream. `files` are those of its server, if they can
+    /// still be read.
     pub(super) async fn check_stream(
         &self,
-        open: &Session,
+        session: &Session,
         files: Option<Arc<ClusterFiles>>,
         segment: Segment,
-        own: File,
+        local_file: File,
     ) -> Result<Verdict> {
-        let journal = self.streams(open).journal(segment.timeline()).await?;
-        let (own, now) = (Arc::new(own), self.state.clock.now());
-        let Some(differs_at) = first_difference(&journal.streams(), segment, &own).await? else {
+        let journal = self.streams(session).journal(segment.timeline()).await?;
+        let (local_file, now) = (Arc::new(local_file), self.state.clock.now());
+        let Some(differs_at) = first_difference(&journal.streams(), segment, &local_file).await? else {
             let end = journal.streamed_wal().end(segment.timeline());
             let is_live =
                 end.is_some_and(|(end, time)| Some(end) < segment.end() && now.abs_diff(time) < LIVE_MS);
@@ -73,7 +76,7 @@ impl Archive {
         };
         let left_at = blocking(move || {
             let Some(files) = files else { return Ok(None) };
-            timeline_end::find(&own, segment, &files.left_in(segment)?)
+            timeline_end::find(&local_file, segment, &files.left_in(segment)?)
                 .map_err(AgentError::io("read", segment.to_string().as_ref()))
         });
         if left_at.await?.is_some_and(|left_at| left_at <= differs_at) {
@@ -91,17 +94,17 @@ impl Archive {
     /// `Conflict` if it differs from the stream, and `Unavailable` while a follower may still write it.
     pub(super) async fn adds_to_stream(
         &self,
-        open: &Session,
+        session: &Session,
         files: &Arc<ClusterFiles>,
         segment: Segment,
-        own: &File,
+        local_file: &File,
     ) -> Result<bool> {
         let verdict = if self.is_being_streamed(segment) {
             Verdict::Wait
         } else {
-            let own = own.try_clone();
-            let own = own.map_err(AgentError::io("open", segment.to_string().as_ref()))?;
-            self.check_stream(open, Some(Arc::clone(files)), segment, own)
+            let local_file = local_file.try_clone();
+            let local_file = local_file.map_err(AgentError::io("open", segment.to_string().as_ref()))?;
+            self.check_stream(session, Some(Arc::clone(files)), segment, local_file)
                 .await?
         };
         let (kind, message) = match verdict {
@@ -128,10 +131,10 @@ impl Archive {
         )
     }
 
-    fn streams(&self, open: &Session) -> Streams<'_> {
+    fn streams(&self, session: &Session) -> Streams<'_> {
         Streams {
             state: &self.state,
-            connections: open.connections.clone(),
+            connections: session.connections.clone(),
             source: &self.source,
         }
     }
@@ -142,7 +145,11 @@ fn stream_of(segment: Segment) -> StreamId {
 }
 
 /// The first position at which a copy of a segment differs from the stream.
-async fn first_difference(streams: &StreamReader, segment: Segment, own: &Arc<File>) -> Result<Option<Lsn>> {
+async fn first_difference(
+    streams: &StreamReader,
+    segment: Segment,
+    local_file: &Arc<File>,
+) -> Result<Option<Lsn>> {
     let (stream, end) = (stream_of(segment), segment.end().map_or(u64::MAX, |end| end.0));
     for span in streams.spans() {
         let (offset, until) = (span.start.max(segment.start().0), span.end.min(end));
@@ -163,9 +170,9 @@ async fn first_difference(streams: &StreamReader, segment: Segment, own: &Arc<Fi
                 }
                 Err(error) => return Err(error),
             };
-            let own = Arc::clone(own);
+            let local_file = Arc::clone(local_file);
             let found = blocking(move || {
-                difference_in(&batch, segment, &own)
+                difference_in(&batch, segment, &local_file)
                     .map_err(AgentError::io("read", segment.to_string().as_ref()))
             });
             if let Some(found) = found.await? {
@@ -176,11 +183,11 @@ async fn first_difference(streams: &StreamReader, segment: Segment, own: &Arc<Fi
     Ok(None)
 }
 
-fn difference_in(batch: &Batch, segment: Segment, own: &File) -> io::Result<Option<Lsn>> {
+fn difference_in(batch: &Batch, segment: Segment, local_file: &File) -> io::Result<Option<Lsn>> {
     let mut bytes = Vec::new();
     for record in batch.records() {
         bytes.resize(record.bytes.len(), 0);
-        own.read_exact_at(&mut bytes, record.offset - segment.start().0)?;
+        local_file.read_exact_at(&mut bytes, record.offset - segment.start().0)?;
         if bytes != record.bytes {
             let equal = bytes
                 .iter()

@@ -1,5 +1,5 @@
-//! Several files on their way into a spool: sealed side by side, each synced on its own while others are sealed, and given their
-//! names in their order, as many at a time as are ready behind one sync of the directory.
+//! Writes a batch of files to a spool. The files are encrypted in parallel, and each is synced while others are still
+//! being encrypted. They are renamed in order, and all that are ready share one sync of the directory.
 
 use super::{Spool, UNFINISHED, room_for, spooled_file, sync};
 use crate::{
@@ -10,14 +10,14 @@ use crate::{
 use parking_lot::Mutex;
 use std::{fs, path::PathBuf, sync::atomic::Ordering};
 
-/// A file whose bytes are on the disk, under a name that does not count.
+/// A file that is durable on disk, but still has its temporary name.
 struct Written {
     note: Note,
     unfinished: PathBuf,
     disk: u64,
 }
 
-/// The files of one call, and how far each of them is.
+/// The files of one `put_all` call, and their progress.
 struct Line<'a> {
     spool: &'a Spool,
     sealing: Sealing,
@@ -29,37 +29,39 @@ struct Line<'a> {
 
 #[derive(Default)]
 struct State {
-    /// The next one to be begun.
+    /// The index of the next file to start.
     next: usize,
-    /// What is written and has no name yet, by place.
+    /// The files that are written but not yet renamed, by index.
     written: Vec<Option<Written>>,
-    /// So many from the first have their names.
+    /// The number of leading files that have been renamed.
     named: usize,
-    /// Somebody gives names.
+    /// A thread is currently renaming files.
     is_naming: bool,
-    /// Room for what has no name yet.
+    /// The space reserved for files that are not yet renamed.
     pending: u64,
-    /// Nothing more is begun. Why: of the first file that could not be taken in, with its place.
+    /// The index and error of the first file that failed. No further file is started.
     failed: Option<(usize, AgentError)>,
 }
 
 impl Spool {
-    /// Takes files in, the first first: one is there only with all before it. How many were; and if not all, why, unless `is_over`
-    /// said to stop. Those are durable when this returns. One call at a time; blocks.
+    /// Adds files in order; a file is added only if all earlier ones are. Returns the number of added files, which are
+    /// durable, and the error that stopped the batch. Stopping because of `should_stop` is not an error. Calls must not
+    /// overlap. Blocks.
     pub fn put_all(
         &self,
         sealing: &Sealing,
         files: &[Candidate],
         system_id: u64,
-        is_over: &(dyn Fn() -> bool + Sync),
+        should_stop: &(dyn Fn() -> bool + Sync),
     ) -> (usize, Option<AgentError>) {
-        // One is cut into pieces; of several, each thread has its own, and one more works while another waits for the disk.
+        // A single file is split among the workers. With several files, each thread takes one, and an extra thread
+        // covers the time spent waiting for the disk.
         let (writers, workers) = match files.len() {
             0 => return (0, None),
             1 => (1, sealing.workers),
             many => (many.min(sealing.workers + 1), 1),
         };
-        let line = Line {
+        let batch = Line {
             spool: self,
             sealing: Sealing {
                 workers,
@@ -67,7 +69,7 @@ impl Spool {
             },
             files,
             system_id,
-            is_over,
+            is_over: should_stop,
             state: Mutex::new(State {
                 written: files.iter().map(|_| None).collect(),
                 ..State::default()
@@ -75,13 +77,13 @@ impl Spool {
         };
         std::thread::scope(|scope| {
             for _ in 1..writers {
-                scope.spawn(|| line.work());
+                scope.spawn(|| batch.work());
             }
-            line.work();
+            batch.work();
         });
-        let state = line.state.into_inner();
-        for left in state.written.into_iter().flatten() {
-            let _ = fs::remove_file(left.unfinished);
+        let state = batch.state.into_inner();
+        for leftover in state.written.into_iter().flatten() {
+            let _ = fs::remove_file(leftover.unfinished);
         }
         (state.named, state.failed.map(|(_, error)| error))
     }
@@ -89,82 +91,89 @@ impl Spool {
 
 impl Line<'_> {
     fn work(&self) {
-        while let Some(at) = self.begin() {
-            match self.write(at) {
-                Ok(written) => self.state.lock().written[at] = Some(written),
-                Err(error) => self.fail(at, error),
+        while let Some(index) = self.begin() {
+            match self.write(index) {
+                Ok(written) => self.state.lock().written[index] = Some(written),
+                Err(error) => self.fail(index, error),
             }
             self.name_what_is_ready();
         }
     }
 
-    /// The place of the next file, if it may be begun.
+    /// Claims the next file and returns its index, if one may be started.
     fn begin(&self) -> Option<usize> {
         let mut state = self.state.lock();
         if state.failed.is_some() || (self.is_over)() {
             return None;
         }
-        let at = state.next;
-        let len = self.files.get(at)?.len;
-        let waiting = (at - state.named) as u64;
-        let room = || self.spool.check_room(len, waiting, state.pending);
-        if let Err(error) = self.spool.check_intact().and_then(|()| room()) {
-            state.failed = Some((at, error));
+        let index = state.next;
+        let len = self.files.get(index)?.len;
+        let waiting = (index - state.named) as u64;
+        let check_space = || self.spool.check_room(len, waiting, state.pending);
+        if let Err(error) = self.spool.check_intact().and_then(|()| check_space()) {
+            state.failed = Some((index, error));
             return None;
         }
         state.pending += room_for(len);
         state.next += 1;
-        Some(at)
+        Some(index)
     }
 
-    fn write(&self, at: usize) -> Result<Written> {
-        let from = &self.files[at];
+    fn write(&self, index: usize) -> Result<Written> {
+        let candidate = &self.files[index];
         let number = self.spool.begun.fetch_add(1, Ordering::Relaxed);
-        let unfinished = self.spool.dir.join(format!("{}.{number}{UNFINISHED}", from.name));
-        let written = spooled_file::write(&self.sealing, from, self.system_id, &unfinished);
-        let note = self.spool.synced(written)?;
-        let about = fs::metadata(&unfinished).map_err(AgentError::io("inspect", &unfinished))?;
+        let temp_path = self
+            .spool
+            .dir
+            .join(format!("{}.{number}{UNFINISHED}", candidate.name));
+        let written = spooled_file::write(&self.sealing, candidate, self.system_id, &temp_path);
+        let metadata = self.spool.synced(written)?;
+        let stat = fs::metadata(&temp_path).map_err(AgentError::io("inspect", &temp_path))?;
         Ok(Written {
-            note,
-            disk: about.len(),
-            unfinished,
+            note: metadata,
+            disk: stat.len(),
+            unfinished: temp_path,
         })
     }
 
-    fn fail(&self, at: usize, error: AgentError) {
+    fn fail(&self, index: usize, error: AgentError) {
         let mut state = self.state.lock();
-        if state.failed.as_ref().is_none_or(|(first, _)| at < *first) {
-            state.failed = Some((at, error));
+        if state.failed.as_ref().is_none_or(|(first, _)| index < *first) {
+            state.failed = Some((index, error));
         }
     }
 
-    /// Gives names from the first file without one on. One thread does at a time, and does what the others leave meanwhile.
+    /// Renames the written files, starting from the first one that is not renamed yet. One thread does this at a time,
+    /// and also handles the files that others finish meanwhile.
     fn name_what_is_ready(&self) {
         loop {
-            let (from, ready) = {
+            let (start, ready) = {
                 let mut state = self.state.lock();
-                let from = state.named;
+                let start = state.named;
                 if state.is_naming {
                     return;
                 }
-                let ready: Vec<Written> = state.written[from..].iter_mut().map_while(Option::take).collect();
+                let ready: Vec<Written> = state.written[start..]
+                    .iter_mut()
+                    .map_while(Option::take)
+                    .collect();
                 if ready.is_empty() {
                     return;
                 }
                 state.is_naming = true;
-                (from, ready)
+                (start, ready)
             };
-            let files = &self.files[from..][..ready.len()];
-            let named = self.spool.name(files, &ready);
+            let files = &self.files[start..][..ready.len()];
+            let result = self.spool.name(files, &ready);
             let mut state = self.state.lock();
             state.is_naming = false;
-            match named {
+            match result {
                 Ok(()) => {
                     state.named += files.len();
                     state.pending -= files.iter().map(|file| room_for(file.len)).sum::<u64>();
                 }
                 Err(error) => {
-                    state.failed = Some((from, error));
+                    state.failed = Some((start, error));
                     return;
                 }
             }
@@ -173,12 +182,12 @@ impl Line<'_> {
 }
 
 impl Spool {
-    /// Gives files that are on the disk their names, durably, and notes them.
+    /// Durably renames written files, and adds them to the index.
     fn name(&self, files: &[Candidate], ready: &[Written]) -> Result<()> {
         self.check_intact()?;
         tracing::debug!(target: "holdfast::phase", phase = "spool-rename");
         {
-            // Under the lock, so that who removes a file by its generation removes that very file.
+            // Hold the lock, so that a removal by generation always removes the matching file.
             let mut index = self.index.lock();
             for written in ready {
                 let path = self.dir.join(&written.note.name);
@@ -186,19 +195,19 @@ impl Spool {
                     .map_err(AgentError::io("rename", &written.unfinished))?;
             }
             self.synced(sync(&self.dir))?;
-            for (from, written) in files.iter().zip(ready) {
+            for (candidate, written) in files.iter().zip(ready) {
                 index.generation += 1;
-                let held = Held {
+                let entry = Held {
                     generation: index.generation,
                     len: written.note.len,
                     disk: written.disk,
                     content: Some(written.note.content),
-                    stamp: Some(from.stamp()),
+                    stamp: Some(candidate.stamp()),
                     at: written.note.spooled_at,
                     is_damaged: false,
                     unread: 0,
                 };
-                let before = index.files.insert(written.note.name.clone(), held);
+                let before = index.files.insert(written.note.name.clone(), entry);
                 index.bytes = index.bytes + written.disk - before.map_or(0, |before| before.disk);
             }
         }
