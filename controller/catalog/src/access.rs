@@ -1,6 +1,6 @@
 //! Records, commands and queries for users and two-person approval.
 //!
-//! These records are deliberately absent from the catalog copies in the stores: a copy can predate a revocation.
+//! These records are deliberately left out of catalog backups, because a backup can predate a revocation.
 
 use crate::{actor::Actor, error::Result, keys, model::Admin, query::Queries};
 use holdfast_core::{Name, UnixMillis, VaultId};

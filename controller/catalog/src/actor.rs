@@ -7,11 +7,11 @@ use std::fmt;
 /// Who proposes a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Actor {
-    /// A controller by itself.
+    /// The controller, acting on its own initiative.
     System,
     /// An administrator whose certificate was issued with the recovery kit. Every command is audited.
     Admin(Name),
-    /// An agent about itself.
+    /// An agent, acting on its own behalf.
     Agent(Name),
     /// A user. Every command is audited.
     User {

@@ -1,7 +1,7 @@
-//! `apply`: what one entry does to the catalog. A pure function of the state and the entry.
+//! `apply`: applies one Raft log entry to the catalog. It is a pure function of the state and the entry.
 //!
-//! No clock, no randomness, no order of a hash map: every node that applies the same entries has
-//! the same records and the same catalog hash. A refused command changes nothing but the audit trail.
+//! It must not depend on a clock, randomness or the order of a hash map, so that all nodes that apply the same entries
+//! have the same records and the same catalog hash. A refused command changes nothing but the audit trail.
 
 mod access;
 pub(crate) mod clock;
@@ -42,11 +42,11 @@ use recovery::drills;
 use snapshots::shortfalls;
 use storage::{damage, gc, reimport, replicas, rotation, takeover};
 
-/// What is said of a token that cannot be used, whatever the reason.
+/// The error message for an unusable token, whatever the reason.
 pub const TOKEN_NOT_VALID: &str =
     "the token is not valid (unknown, used, or expired); create another: holdfastctl token create";
 
-/// What a command sees and changes.
+/// The transaction and the log entry that a command handler works with.
 struct Context<'t, 'b, R: Read> {
     txn: &'t mut Txn<'b, R>,
     index: u64,
@@ -54,7 +54,7 @@ struct Context<'t, 'b, R: Read> {
     proposal: &'t Proposal,
 }
 
-/// Why a command did not happen: the catalog says no, or reading failed.
+/// Why a command was not executed: the catalog refused it, or the state could not be read.
 enum Stop {
     Refused(Refusal),
     Failed(Error),
@@ -72,18 +72,18 @@ fn refuse<T>(kind: ErrorKind, text: impl Into<String>) -> Outcome<T> {
     Err(Stop::Refused(Refusal::new(kind, text)))
 }
 
-/// Applies the entry of that index and returns the reply. Changes stay in `txn`.
+/// Applies the log entry at `index` and returns the reply. The changes remain in `txn` for the caller to write.
 ///
 /// # Errors
-/// Only when the state cannot be read; then nothing of the transaction may be written.
+/// Only if the state cannot be read. The transaction must then be discarded.
 pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> Result<Reply> {
     if let Some(refusal) = roster::check_tenure(txn, proposal)? {
         return Ok(Reply::Refused(refusal));
     }
-    let before = txn.catalog_time()?;
+    let previous_time = txn.catalog_time()?;
     let now = clock::advance(txn, proposal.time, proposal.elapsed)?;
     clock::count(txn, proposal.elapsed)?;
-    tokens::remove_ended(txn, before, now)?;
+    tokens::remove_ended(txn, previous_time, now)?;
     if let Some(reply) = requests::remembered(txn, proposal)? {
         return Ok(reply);
     }
@@ -117,8 +117,9 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
     Ok(reply)
 }
 
+/// Dispatches the entry's command to its handler.
 fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
-    // The entry outlives the borrow of the context.
+    // Copy the reference, so that the command can be read while `cx` is borrowed mutably.
     let proposal = cx.proposal;
     if !matches!(proposal.command, Command::Init { .. }) && cx.txn.meta()?.is_none() {
         return refuse(
@@ -432,8 +433,9 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     }
 }
 
-/// Whether this is written into the audit trail: what operators do or try, hosts that join, and what policies delete. Not the tries
-/// of strangers with tokens that are not valid: they could fill the trail.
+/// Whether the entry is recorded in the audit trail. That includes operators' actions and attempts, joining hosts, and
+/// deletions by policies. Attempts with invalid tokens are not recorded, because unauthenticated callers could flood
+/// the trail.
 fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
     match (&proposal.actor, &proposal.command) {
         (Actor::Admin(_) | Actor::User { .. }, _) | (_, Command::Init { .. } | Command::PauseRetention) => {

@@ -1,11 +1,9 @@
-//! Blocking work, off the async threads.
+//! Runs blocking work outside the async worker threads.
 
 use crate::error::{Error, Result};
 
-/// Runs hashing, scans of the catalog and calls of the file system off the async threads.
-pub async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
+/// Runs `work` on Tokio's blocking pool. Used for hashing, catalog scans and file system calls.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     tokio::task::spawn_blocking(work)
         .await
         .map_err(|error| Error::Internal(error.to_string()))?

@@ -1,4 +1,4 @@
-//! What can be asked of the catalog, and what it answers. Each command is one Raft entry.
+//! The commands that change the catalog, and their replies. Each command is one Raft entry.
 
 use crate::{
     access::{AccessChange, User},
@@ -19,23 +19,23 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::actor::Actor;
 
-/// One Raft entry's content: a command and all that `apply` needs to be a pure function.
+/// The content of one Raft entry: a command, and all other input that `apply` needs to be a pure function.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The client's name for the request; a second entry with it gets the first one's reply.
+    /// The client's request ID. A second entry with the same ID receives the reply of the first.
     pub request: Option<RequestId>,
     /// Catalog time, from the leader.
     pub time: UnixMillis,
-    /// Milliseconds since the leader's last entry, on its boot clock; 0 from a leader that just began.
+    /// Milliseconds since the leader's previous entry, measured on its boot clock; 0 for a new leader's first entry.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub elapsed: u64,
-    /// Who asks.
+    /// The requester.
     pub actor: Actor,
     /// W3C traceparent of the request; may be empty.
     pub trace: String,
-    /// What is asked.
+    /// The command to apply.
     pub command: Command,
-    /// Tenure and holders, in a cluster.
+    /// In a cluster, the proposer's tenure and the members that hold the command's objects.
     #[serde(default, skip_serializing_if = "Replication::is_empty")]
     pub replication: Replication,
 }
@@ -43,116 +43,119 @@ pub struct Proposal {
 /// A pack to be registered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackRegistration {
-    /// The session that brought it.
+    /// The session that uploaded the pack.
     pub session: SessionId,
     /// That session's fence.
     pub fence: u64,
-    /// The pack.
+    /// The pack's ID.
     pub pack: PackId,
-    /// Whose; must be the session's.
+    /// The pack's vault, which must be the session's vault.
     pub vault: VaultId,
-    /// Bytes.
+    /// Size in bytes.
     pub len: u64,
 }
 
-/// A pack that gc wrote in place of others.
+/// A pack that garbage collection wrote to replace others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewrittenPack {
-    /// The pack.
+    /// The pack's ID.
     pub pack: PackId,
-    /// Whose.
+    /// The pack's vault.
     pub vault: VaultId,
-    /// Bytes.
+    /// Size in bytes.
     pub len: u64,
 }
 
-/// A snapshot as its session hands it in; the catalog adds what it knows itself.
+/// The snapshot fields that a session submits. The catalog fills in the rest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSnapshot {
-    /// Files below each root and mount point.
+    /// The number of files below each root and mount point.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub file_counts: Vec<FileCount>,
     /// BLAKE3 of the root object.
     pub root_hash: [u8; 32],
-    /// Its length in bytes.
+    /// Size of the root object in bytes.
     pub root_len: u64,
-    /// Hash of the previous root, as the root says.
+    /// Hash of the previous root, as recorded in this root.
     pub prev_root_hash: Option<[u8; 32]>,
-    /// Counts.
+    /// Statistics of the backup.
     pub stats: RunStats,
-    /// Some of it could not be read.
+    /// Whether some source data could not be read.
     pub partial: bool,
-    /// What could not be read; more than `LISTED_PROBLEMS_MAX` are cut.
+    /// The unreadable paths. The catalog keeps the first `LISTED_PROBLEMS_MAX`.
     pub problems: Vec<Problem>,
-    /// Mounted file systems that were left out on purpose; more than `LISTED_LEFT_OUT_MAX` are cut.
+    /// Mounted file systems that were skipped on purpose. The catalog keeps the first `LISTED_LEFT_OUT_MAX`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<Problem>,
-    /// Exclude patterns without effect; likewise.
+    /// Exclude patterns that matched nothing. The same limit applies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unused_excludes: Vec<String>,
-    /// Of a PostgreSQL source: the WAL that makes it consistent.
+    /// For a PostgreSQL source, the WAL that makes the snapshot consistent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<WalRange>,
     /// Where the source's stream continues from this snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<StreamPosition>,
-    /// None below cluster level 3.
+    /// The input for anomaly detection; `None` below cluster level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comparison: Option<Box<Comparison>>,
 }
 
-/// A page of a journal as its session hands it in.
+/// A journal page as its session submits it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewPage {
-    /// The page.
+    /// The page's ID.
     pub id: SnapshotId,
-    /// Its number, as its root says.
+    /// The page number, as recorded in its root object.
     pub number: u64,
     /// BLAKE3 of the root object.
     pub root_hash: [u8; 32],
-    /// Its length in bytes.
+    /// Size of the root object in bytes.
     pub root_len: u64,
-    /// Hash of the page before, as its root says; zeros for the first.
+    /// Hash of the previous page, as recorded in the root object; zeros for the first page.
     pub previous: [u8; 32],
-    /// Its files.
+    /// The files in the page.
     pub files: Vec<NewFile>,
 }
 
-/// A file of such a page.
+/// A file in a `NewPage`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewFile {
-    /// Its name, without any directory.
+    /// The file name, without a directory.
     pub name: String,
-    /// Bytes.
+    /// Size in bytes.
     pub len: u64,
-    /// Keyed hash of its content.
+    /// Keyed hash of the content.
     pub content: [u8; 32],
-    /// When its server last wrote to it; 0 where that is not known.
+    /// When the server last wrote to the file; 0 if unknown.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub written_at: UnixMillis,
 }
 
-/// What is asked of the catalog.
+/// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "fields are documented at the records that they fill")]
+#[allow(
+    missing_docs,
+    reason = "the fields are documented in the corresponding records"
+)]
 pub enum Command {
-    /// Founds the cluster. Refused when it was founded already.
+    /// Initialises the cluster. Refused if it is already initialised.
     Init { meta: Meta },
-    /// Adds an admin's key. After a renewal it also says which certificates of the admin still count: in this command, so that a
-    /// program from before can read the entry.
+    /// Adds an administrator's key. After a renewal, `renewed` specifies which of the administrator's certificates
+    /// remain valid. It is part of this command so that older versions can decode the entry.
     AddAdminKey {
         key: AdminKey,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         renewed: Option<Admin>,
     },
-    /// Makes a vault, or adds a key object to one.
+    /// Creates a vault, or adds a key object to one.
     PutVault {
         vault: VaultId,
         name: Name,
         #[serde(with = "serde_bytes")]
         key_object: Vec<u8>,
     },
-    /// Keeps a join token. Refused when the agent exists, unless the token replaces.
+    /// Stores a join token. Refused if the agent exists, unless `replace` is set.
     CreateToken {
         auth_hash: [u8; 32],
         role: TokenRole,
@@ -163,7 +166,7 @@ pub enum Command {
         ttl_ms: u64,
         replace: bool,
     },
-    /// Uses a token up: makes the agent, or its next incarnation.
+    /// Consumes a token, and creates the agent or its next incarnation.
     UseToken {
         auth_hash: [u8; 32],
         name: Name,
@@ -172,7 +175,7 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         controller: Option<Peer>,
     },
-    /// What an agent says of itself when it connects.
+    /// Records the version, keys and allowed paths that an agent reports when it connects.
     AgentHello {
         agent: Name,
         incarnation: u32,
@@ -185,19 +188,19 @@ pub enum Command {
         keys_mac: Vec<u8>,
         allow: Vec<String>,
     },
-    /// Tells hosts of an address at which a controller is or will be, or no longer does.
+    /// Adds or removes a controller address that is announced to hosts. The address need not be in use yet.
     PutAddress { address: String, remove: bool },
-    /// Takes a host that is gone for good out of everything but its backups. Refused while something of it is under way.
-    /// What policies took of it goes at `keep_until`; 0 = never.
+    /// Deletes the agent of a decommissioned host, but keeps its backups. Refused while it has work in progress. Its
+    /// scheduled backups expire at `keep_until`; 0 = never.
     DeleteAgent {
         agent: Name,
         #[serde(default, skip_serializing_if = "is_zero")]
         keep_until: UnixMillis,
-        /// An operator named that date: it also changes that of a host which is deleted already.
+        /// Whether an operator specified `keep_until`. If so, it also applies to an agent that is already deleted.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_chosen: bool,
     },
-    /// Makes or changes a source, of files or of PostgreSQL: one of both is given.
+    /// Creates or changes a file source or a PostgreSQL source. Exactly one of `files` and `postgres` is set.
     PutSource {
         source: SourceRef,
         document: String,
@@ -218,31 +221,33 @@ pub enum Command {
         limits: HostLimits,
         policy: PolicyChange,
     },
-    /// Makes or changes a policy.
+    /// Creates or changes a policy.
     PutPolicy {
         name: Name,
         document: String,
-        /// Whose days count: the document's, or where it names none the controller's.
+        /// The time zone that defines days: the document's, or the controller's if the document has none.
         time_zone: String,
     },
-    /// Forgets a policy. Refused while sources have it.
+    /// Deletes a policy. Refused while a source uses it.
     DeletePolicy { name: Name },
-    /// Queues the backup that a source's policy planned for that time, or once more after it failed.
+    /// Queues the backup that a source's policy scheduled for the time `planned`, or retries it after a failure.
     RunPlanned {
         job: JobId,
         source: SourceRef,
         agent: Name,
         planned: UnixMillis,
     },
-    /// Deletes snapshots by their source's policy. Refused if anything changed in that source's snapshots since the plan was made.
+    /// Deletes snapshots according to their source's policy. Refused if the source's snapshots have changed since the
+    /// retention decision was made.
     DeleteByPolicy {
         source: SourceRef,
         snapshots: Vec<SnapshotId>,
-        /// What the plan was made from; see `Queries::history_hash`.
+        /// The state on which the decision is based; see `Queries::history_hash`.
         history: [u8; 32],
         undo_ms: u64,
     },
-    /// Takes files out of a source's journal that its policy does not want any more. Refused as DeleteByPolicy is.
+    /// Removes the journal files that the source's policy no longer retains. Refused in the same cases as
+    /// `DeleteByPolicy`.
     PruneJournal {
         source: SourceRef,
         #[serde(default, skip_serializing_if = "Generation::is_first")]
@@ -250,26 +255,27 @@ pub enum Command {
         files: Vec<String>,
         history: [u8; 32],
     },
-    /// Forgets pages of journals of which no file is left. Only inside a garbage collection.
+    /// Removes the records of journal pages that have no files left. Allowed only during garbage collection.
     ForgetPages { fence: u64, pages: Vec<SnapshotId> },
-    /// The root objects of forgotten pages are gone from the store.
+    /// Records that the root objects of removed pages were deleted from the store.
     RootsRemoved { roots: Vec<(VaultId, SnapshotId)> },
-    /// Keeps a snapshot from being deleted, until then or (0) until it is released: by an empty reason.
+    /// Protects a snapshot from deletion until `until`, or indefinitely if that is 0. An empty `reason` releases the
+    /// hold.
     HoldSnapshot {
         snapshot: SnapshotId,
         reason: String,
         until: UnixMillis,
     },
-    /// What a source's last backups lost or changed all at once was meant.
+    /// Accepts as intended the loss of files or the sudden change that a source's latest backups showed.
     AcceptChange { source: SourceRef },
-    /// Notes how far all stored data was read again.
+    /// Records the progress of the scrub, which rereads all stored data.
     NoteScrub { scrub: Scrub },
     /// Records which roots of snapshots or pages were found corrupt or missing, and which are intact again.
     NoteRootDamage {
         damaged: Vec<SnapshotId>,
         intact: Vec<(VaultId, SnapshotId)>,
     },
-    /// Queues the test restore that a source's policy planned for that time.
+    /// Queues the test restore that a source's policy scheduled for the time `planned`.
     TestPlanned {
         /// Defaults to the source's own agent.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -281,13 +287,15 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         recovery: Option<RecoverySpec>,
     },
-    /// Notes what people were told of; what has no channels is over, and they know it.
+    /// Records the alerts that were sent. An alert without channels is removed, because its resolution has been
+    /// reported.
     NoteTold { told: Vec<Told> },
-    /// Lets counted time go on where nothing else happens, and notes how many bytes the stores have left.
+    /// Advances counted time while the catalog is idle, and records the free bytes of the stores.
     Tick { free: Option<u64> },
-    /// Forgets a source. Refused while it has snapshots (deleted ones in their undo period too), a job or a session.
+    /// Deletes a source. Refused while it has a job, a session or snapshots, including deleted ones in their undo
+    /// period.
     DeleteSource { source: SourceRef },
-    /// Queues a job. A backup is refused while its source has a job that is not over.
+    /// Queues a job. A backup is refused while its source has an unfinished job.
     CreateJob {
         job: JobId,
         work: JobWork,
@@ -298,26 +306,27 @@ pub enum Command {
     MoveJob { job: JobId, attempt: u32, agent: Name },
     /// Records a deadline that only a newer restorable snapshot lifts.
     FixDeadline { source: SourceRef, deadline: Deadline },
-    /// Notes that the agent was told.
+    /// Records that the job was offered to its agent.
     OfferJob { job: JobId, attempt: u32 },
-    /// Gives the attempt to the agent that asks: one winner, before any effect.
+    /// Assigns the attempt to the requesting agent. Only one request succeeds, and it precedes any effect of the job.
     StartJob { job: JobId, attempt: u32 },
-    /// Ends the attempt that runs.
+    /// Finishes the running attempt.
     FinishJob {
         job: JobId,
         attempt: u32,
         outcome: JobOutcome,
     },
-    /// The agent that ran the attempt is lost: a backup is queued again, a restore ends interrupted.
+    /// Records that the agent running the attempt was lost. A backup is queued again; a restore ends as interrupted.
     LoseJob {
         job: JobId,
         attempt: u32,
         reason: String,
     },
-    /// Ends a job that is not over, and its session.
+    /// Cancels an unfinished job and ends its session.
     CancelJob { job: JobId },
-    /// Opens a session for the attempt that runs. Refused while gc runs, the source has one open or its cluster is being backed
-    /// up by another job, and for another cluster than that of its snapshots.
+    /// Opens a session for the running attempt. Refused during exclusive garbage collection, if the source has an open
+    /// session, if another job is backing up its PostgreSQL cluster, or if that cluster differs from the one in its
+    /// snapshots.
     OpenSession {
         session: SessionId,
         snapshot: SnapshotId,
@@ -326,21 +335,23 @@ pub enum Command {
         incarnation: u32,
         job: JobId,
         attempt: u32,
-        /// The PostgreSQL cluster that is backed up, as its server says; none for other sources, and from older agents.
+        /// The system identifier that the PostgreSQL server reports; `None` for other sources and from older agents.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         system_id: Option<u64>,
     },
-    /// The agent gives up.
+    /// Closes a session that its agent has abandoned.
     CloseSession {
         session: SessionId,
         fence: u64,
         reason: String,
     },
-    /// The lease ended.
+    /// Ends a session whose lease has expired.
     ExpireSession { session: SessionId, fence: u64 },
-    /// Registers packs whose bytes are on disk; each has its own outcome, in order. And notes which registered packs were found
-    /// damaged, or whole again: in this command, since a program that does not know those lists reads an entry that registers
-    /// nothing, and can still be gone back to.
+    /// Registers packs that are stored on disk. The reply has one outcome per pack, in order.
+    ///
+    /// Also records which registered packs were found `damaged`, and which are intact again (`whole`). These lists are
+    /// part of this command to keep downgrades possible: an older version decodes such an entry as an empty
+    /// registration.
     RegisterPacks {
         packs: Vec<PackRegistration>,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -355,8 +366,8 @@ pub enum Command {
         as_of_index: u64,
         snapshot: NewSnapshot,
     },
-    /// Opens a session that appends to a source's journal, in place of an earlier one of the same agent. Refused while gc
-    /// runs, and for another cluster than the journal's.
+    /// Opens a session that appends to a source's journal, replacing the agent's previous one. Refused during exclusive
+    /// garbage collection, and for a different PostgreSQL cluster than the journal's.
     OpenJournal {
         session: SessionId,
         source: SourceRef,
@@ -364,14 +375,15 @@ pub enum Command {
         incarnation: u32,
         system_id: u64,
     },
-    /// Keeps the files of a page. The session stays open. Refused as a commit is.
+    /// Appends a page and records its files. The session stays open. Refused in the same cases as `CommitSnapshot`.
     AppendJournal {
         session: SessionId,
         fence: u64,
         as_of_index: u64,
         page: NewPage,
     },
-    /// Notes that an agent's spool may hold WAL of a source, or that what `mark` opened does not any more.
+    /// With `is_open`, records that an agent's spool may hold WAL of a source. Otherwise removes the spool record with
+    /// that `mark`.
     MarkTail {
         source: SourceRef,
         agent: Name,
@@ -380,24 +392,25 @@ pub enum Command {
         mark: [u8; 16],
         is_open: bool,
     },
-    /// Closes a source's journal and begins the next generation, whose number is the reply's count.
+    /// Closes a source's journal and starts the next generation. The reply's count is the new generation number.
     ResetJournal { source: SourceRef },
-    /// An operator gives up an agent's spools, known by their marks, with what they held.
+    /// Removes the records of an agent's lost spools, identified by their marks. The operator accepts the loss of their
+    /// WAL.
     GiveUpTails {
         source: SourceRef,
         agent: Name,
         marks: Vec<[u8; 16]>,
     },
-    /// Registers packs that only the store knew. Only while nothing is served.
+    /// Registers packs that exist in the store but not in the catalog. Used only while no clients are served.
     TakeBackPacks { packs: Vec<RewrittenPack> },
-    /// Makes a snapshot visible that only the store knew. Refused if packs of its vault were lost after `as_of_index`, and where
-    /// its number was given out again.
+    /// Imports a snapshot that exists in the store but not in the catalog. Refused if packs of its vault were lost
+    /// after `as_of_index`, or if its sequence number was reused.
     TakeBackSnapshot {
         as_of_index: u64,
         snapshot: Box<Snapshot>,
     },
-    /// Makes a source of an earlier controller known, and its host. A known source keeps its settings, and receives the
-    /// sequence numbers and findings of later backups. Refused where a host of that name has another vault.
+    /// Imports a source and its agent from an earlier controller. An existing source keeps its settings, and receives
+    /// the sequence numbers and findings of newer backups. Refused if an agent of that name has a different vault.
     TakeOverSource {
         agent: Box<Agent>,
         is_retired: bool,
@@ -406,45 +419,47 @@ pub enum Command {
         #[serde(default)]
         findings: Box<Findings>,
     },
-    /// Keeps the files of a page that an earlier controller kept at that time.
+    /// Imports a journal page that an earlier controller appended at the time `at`.
     TakeOverPage {
         source: SourceRef,
         vault: VaultId,
         at: UnixMillis,
         page: NewPage,
     },
-    /// Hides a snapshot; its content stays until the undo period is over.
+    /// Hides a snapshot. Its content is retained until the undo period ends.
     DeleteSnapshot { snapshot: SnapshotId, undo_ms: u64 },
-    /// Brings a deleted snapshot back.
+    /// Makes a deleted snapshot visible again.
     UndeleteSnapshot { snapshot: SnapshotId },
-    /// Begins a garbage collection. Refused while sessions are open or another one runs.
+    /// Starts an exclusive garbage collection. Refused while sessions are open or another collection is running.
     GcBegin,
-    /// Begins a garbage collection beside backups. Refused while another one runs.
+    /// Starts a garbage collection that runs concurrently with backups. Refused while another collection is running.
     GcBeginBeside,
-    /// Condemns packs that nothing reaches: from now on no commit and no page may rely on them. Those that were checked before are
-    /// refused and checked again.
+    /// Marks unreachable packs for deletion. From now on, no commit or page may rely on them. Commits and pages that
+    /// were checked earlier are refused and must be checked again.
     GcCondemn { fence: u64, packs: Vec<PackId> },
-    /// Takes condemned packs off: something reaches them.
+    /// Unmarks condemned packs that turned out to be reachable.
     GcSpare { fence: u64, packs: Vec<PackId> },
-    /// Forgets deleted snapshots whose undo period is over (or all deleted ones). Only inside a garbage collection.
+    /// Removes the records of deleted snapshots whose undo period has ended. `ignore_undo` limits that period to one
+    /// day. Allowed only during garbage collection.
     ForgetSnapshots {
         fence: u64,
         snapshots: Vec<SnapshotId>,
         ignore_undo: bool,
     },
-    /// Registers packs that gc wrote in place of others.
+    /// Registers packs that garbage collection wrote to replace others.
     GcRegister { fence: u64, packs: Vec<RewrittenPack> },
-    /// Deletes packs for ever: their ids are never accepted again. Beside backups those that are condemned still.
+    /// Deletes packs permanently; their IDs are never accepted again. A concurrent collection deletes only those that
+    /// are still condemned.
     GcDelete { fence: u64, packs: Vec<PackId> },
     /// Ends the garbage collection.
     GcEnd { fence: u64 },
-    /// Names a store, or changes its path.
+    /// Registers a store, or changes its path.
     AddStore {
         store: StoreId,
         site: Name,
         path: String,
     },
-    /// Changes what is known of stores that hold copies.
+    /// Changes the records of secondary stores.
     Replica(ReplicaChange),
     /// Rotates a vault's keys.
     Keys(KeyChange),
@@ -460,76 +475,80 @@ pub enum Command {
     Group(GroupChange),
     /// Changes users or approvals.
     Access(AccessChange),
-    /// The catalog was rolled back, and may lack holds: nothing is deleted automatically. All users are revoked.
+    /// Suspends automatic deletion and revokes all users. Used after a rollback of the catalog, which may have lost
+    /// holds.
     PauseRetention,
-    /// An operator has checked holds and policies.
+    /// Resumes automatic deletion after an operator has checked holds and policies.
     ResumeRetention,
 }
 
-/// What became of one registration.
+/// The result of registering one pack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PackOutcome {
-    /// Registered now.
+    /// The pack was registered by this command.
     Registered,
-    /// Was registered before, with the same vault and length.
+    /// The pack was already registered, with the same vault and length.
     AlreadyThere,
-    /// Not registered.
+    /// The pack was not registered.
     Refused(Refusal),
 }
 
-/// What the catalog answers.
+/// The catalog's reply to a command.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "each field is what its name says")]
+#[allow(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Reply {
-    /// Done; there is nothing to say.
+    /// The command succeeded and has no result.
     #[default]
     Done,
-    /// Refused; the state is as before, save for an audit record.
+    /// The command was refused. Nothing changed except for an audit record.
     Refused(Refusal),
-    /// To CreateToken.
+    /// Reply to `CreateToken`.
     Token { expires_at: UnixMillis },
-    /// To UseToken.
+    /// Reply to `UseToken`.
     Joined { token: Token, incarnation: u32 },
-    /// To PutSource, PutPolicy and AddStore.
+    /// Reply to `PutSource`, `PutPolicy` and `AddStore`.
     Put { created: bool, changed: bool },
-    /// To CreateJob and the other job commands: the job as it is now.
+    /// Reply to `CreateJob` and the other job commands: the job's current state.
     Job(Box<Job>),
-    /// To OpenSession.
+    /// Reply to `OpenSession`.
     Session {
         session: Box<Session>,
         parent: Option<Box<Snapshot>>,
         vault_empty: bool,
     },
-    /// To RegisterPacks and GcRegister, in order.
+    /// Reply to `RegisterPacks` and `GcRegister`: one outcome per pack, in order.
     Packs(Vec<PackOutcome>),
-    /// To CommitSnapshot, UndeleteSnapshot and HoldSnapshot.
+    /// Reply to `CommitSnapshot`, `UndeleteSnapshot` and `HoldSnapshot`.
     Snapshot(Box<Snapshot>),
-    /// To OpenJournal.
+    /// Reply to `OpenJournal`.
     Journal {
         session: Box<Session>,
         next_page: u64,
         last_root: [u8; 32],
     },
-    /// To AppendJournal: what became of each file, in order; and what the next page has to say.
+    /// Reply to `AppendJournal`: the outcome of each file in order, and the number and previous hash that the next page
+    /// must have.
     Appended {
         outcomes: Vec<JournalOutcome>,
         next_page: u64,
         last_root: [u8; 32],
     },
-    /// To DeleteSnapshot.
+    /// Reply to `DeleteSnapshot`.
     Deleted { undo_until: UnixMillis },
-    /// To GcBegin and GcBeginBeside.
+    /// Reply to `GcBegin` and `GcBeginBeside`.
     Gc { fence: u64 },
-    /// To ForgetSnapshots, ForgetPages, DeleteByPolicy, PruneJournal and GcDelete: how many there were.
+    /// Reply to `ForgetSnapshots`, `ForgetPages`, `DeleteByPolicy`, `PruneJournal` and `GcDelete`: the number of items
+    /// affected.
     Count(u64),
-    /// To the start of a recovery run, and to a decision about it.
+    /// Reply to the start of a recovery run, or to a decision about it.
     RecoveryRun(holdfast_recovery::RunId),
-    /// To CreateUser and RevokeUser.
+    /// Reply to `CreateUser` and `RevokeUser`.
     User(Box<User>),
 }
 
 impl Command {
-    /// The command less what the serving node draws anew for each attempt, so that retries are equal.
+    /// Returns the command without the values that the serving node generates for each attempt, so that retries compare
+    /// equal.
     #[must_use]
     pub fn client_part(&self) -> Self {
         match self.clone() {
@@ -537,7 +556,7 @@ impl Command {
                 work, source, agent, ..
             } => Self::CreateJob {
                 job: JobId([0; 16]),
-                // A node chooses who backs up by who is connected, which may be another one at a retry.
+                // The node selects a connected agent for a backup, and may select a different one on a retry.
                 agent: match work {
                     JobWork::Backup => source.agent.clone(),
                     _ => agent,
@@ -545,13 +564,13 @@ impl Command {
                 work,
                 source,
             },
-            // Which of an agent's spools are gone, a node asks the agent.
+            // The node determines the lost spools by asking the agent.
             Self::GiveUpTails { source, agent, .. } => Self::GiveUpTails {
                 source,
                 agent,
                 marks: Vec::new(),
             },
-            // A node works the date out from its own now.
+            // The node computes the default date from its current time.
             Self::DeleteAgent {
                 agent,
                 is_chosen: false,

@@ -1,18 +1,18 @@
-//! Opening the catalog's database.
+//! Opens the sled database that holds the catalog.
 
 use std::{
     path::Path,
     time::{Duration, Instant},
 };
 
-/// Bytes that sled may keep in memory.
+/// Size of sled's cache.
 const CACHE_BYTES: u64 = 64 << 20;
-/// How long another process may hold the catalog before that is an error: one that was told to stop may
-/// still be closing it.
+/// How long to wait for another process to release the database. A process that is shutting down may still be closing
+/// it.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
-/// Opens the database, once whoever holds it lets go.
+/// Opens the database, waiting up to `LOCK_TIMEOUT` for its lock.
 pub(super) fn open_unlocked(dir: &Path) -> sled::Result<sled::Db> {
     let deadline = Instant::now() + LOCK_PATIENCE;
     loop {
@@ -26,7 +26,7 @@ pub(super) fn open_unlocked(dir: &Path) -> sled::Result<sled::Db> {
     }
 }
 
-/// sled says it in words only.
+/// Whether another process holds the lock. sled reports this only in the error text.
 fn is_held(error: &sled::Error) -> bool {
     matches!(error, sled::Error::Io(e) if e.to_string().contains("could not acquire lock"))
 }

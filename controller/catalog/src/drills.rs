@@ -6,10 +6,10 @@ use holdfast_net::drill_report::Report;
 use holdfast_recovery::{Run, RunId};
 use serde::{Deserialize, Serialize};
 
-/// Reports kept for each plan: five years of monthly drills.
+/// Number of reports retained for each plan: five years of monthly drills.
 pub(super) const REPORTS_KEPT: usize = 60;
 
-/// A drill from its start until its report is written. A plan has at most one.
+/// A drill that has started and has no report yet. A plan has at most one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenDrill {
     /// The plan.
@@ -44,7 +44,7 @@ pub struct DrillRecord {
     pub report: Report,
 }
 
-/// A change of these records.
+/// A change to the drill records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of the records")]
 pub enum DrillChange {

@@ -1,4 +1,5 @@
-//! The whole catalog in one file: what Raft calls a snapshot. Of exactly one applied index.
+//! Writes and reads catalog dumps. A dump holds the whole catalog at one applied index, and serves as the Raft
+//! snapshot.
 //!
 //! ```text
 //! "HFCATSN1" len:u32 header[len] row* end
@@ -19,24 +20,24 @@ use std::{
 };
 
 const MAGIC: &[u8; 8] = b"HFCATSN1";
-/// Longest header, key and value that a reader accepts.
+/// Maximum sizes of a header, key and value that a reader accepts.
 const HEADER_MAX: usize = 1 << 20;
 const KEY_MAX: usize = 4096;
 const VALUE_MAX: usize = 64 << 20;
 
-/// What a dump is of.
+/// Identifies the catalog state in a dump.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DumpHeader {
-    /// Raft's name for it.
+    /// The Raft snapshot ID.
     pub snapshot_id: String,
-    /// Up to where, and the catalog hash.
+    /// The last applied entry and the catalog hash.
     pub applied: Applied,
 }
 
-/// Writes the catalog to a new file and syncs it; the caller gives it its name. Returns the header.
+/// Writes the catalog to a new file, syncs it, and returns the header. The caller renames the file to its final name.
 ///
 /// # Errors
-/// When the disk refuses, or the records do not add up to the catalog hash.
+/// If writing fails, or the records do not match the catalog hash.
 pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
     let file = File::create(path).map_err(|e| Error::io("create", path, e))?;
     let mut out = Hashed {
@@ -46,28 +47,28 @@ pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
     let mut header = None;
     let mut rows = 0_u64;
     let mut hash = CatalogHash::default();
-    let failed = |e| Error::io("write", path, e);
+    let write_error = |e| Error::io("write", path, e);
     store.dump(|applied, row| {
         match row {
             None => {
                 let index = applied.index();
-                let made = DumpHeader {
+                let new_header = DumpHeader {
                     snapshot_id: format!("{index}-{}", ulid::Ulid::generate()),
                     applied: applied.clone(),
                 };
-                let bytes = encode(&made)?;
+                let bytes = encode(&new_header)?;
                 out.put(MAGIC)
                     .and_then(|()| out.put_len(bytes.len()))
                     .and_then(|()| out.put(&bytes))
-                    .map_err(failed)?;
-                header = Some(made);
+                    .map_err(write_error)?;
+                header = Some(new_header);
             }
             Some((key, value)) => {
                 hash.add(key, value);
                 rows += 1;
-                out.put_len(key.len()).map_err(failed)?;
-                out.put_len(value.len()).map_err(failed)?;
-                out.put(key).and_then(|()| out.put(value)).map_err(failed)?;
+                out.put_len(key.len()).map_err(write_error)?;
+                out.put_len(value.len()).map_err(write_error)?;
+                out.put(key).and_then(|()| out.put(value)).map_err(write_error)?;
             }
         }
         Ok(())
@@ -81,12 +82,12 @@ pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
     }
     out.put(&[0; 8])
         .and_then(|()| out.put(&rows.to_le_bytes()))
-        .map_err(failed)?;
+        .map_err(write_error)?;
     let trailer = out.hasher.finalize();
     out.out
         .write_all(trailer.as_bytes())
         .and_then(|()| out.out.flush())
-        .map_err(failed)?;
+        .map_err(write_error)?;
     out.out
         .get_ref()
         .sync_all()
@@ -110,10 +111,10 @@ impl<W: Write> Hashed<W> {
     }
 }
 
-/// Reads a whole dump and checks every hash of it. Returns its header.
+/// Reads a whole dump, verifies its checksum and catalog hash, and returns its header.
 ///
 /// # Errors
-/// `Corrupt` when anything is not as it was written.
+/// `Corrupt` if the file is damaged.
 pub fn verify(path: &Path) -> Result<DumpHeader> {
     let mut reader = DumpReader::open(path)?;
     let mut hash = CatalogHash::default();
@@ -127,7 +128,7 @@ pub fn verify(path: &Path) -> Result<DumpHeader> {
     Ok(reader.header)
 }
 
-/// Reads a dump row by row; the last `next` fails when the file is damaged.
+/// Reads a dump row by row. If the file is damaged, the last item is an error.
 pub struct DumpReader {
     input: BufReader<File>,
     hasher: blake3::Hasher,
@@ -141,7 +142,7 @@ impl DumpReader {
     /// Opens a dump and reads its header.
     ///
     /// # Errors
-    /// `Corrupt` when it is not a dump.
+    /// `Corrupt` if the file is not a dump.
     pub fn open(path: &Path) -> Result<Self> {
         let file = File::open(path).map_err(|e| Error::io("open", path, e))?;
         let mut reader = Self {
@@ -163,14 +164,14 @@ impl DumpReader {
         Ok(reader)
     }
 
-    /// What it is of.
+    /// Returns the dump's header.
     #[must_use]
     pub fn header(&self) -> &DumpHeader {
         &self.header
     }
 
-    fn take_bytes(&mut self, len: usize, most: usize) -> Result<Vec<u8>> {
-        if len > most {
+    fn take_bytes(&mut self, len: usize, len_max: usize) -> Result<Vec<u8>> {
+        if len > len_max {
             return Err(damaged(&self.path, "it contains an invalid length"));
         }
         let mut bytes = vec![0; len];
@@ -199,10 +200,10 @@ impl DumpReader {
                 self.take_bytes(value_len, VALUE_MAX)?,
             )));
         }
-        let stated = self.take_bytes(8, 8)?;
+        let row_count = self.take_bytes(8, 8)?;
         let expected = self.hasher.finalize();
         if value_len != 0
-            || stated != self.rows.to_le_bytes()
+            || row_count != self.rows.to_le_bytes()
             || self.take_bytes(32, 32)? != expected.as_bytes()
         {
             return Err(damaged(&self.path, "its checksum is wrong"));

@@ -1,4 +1,4 @@
-//! Files that survive a power cut: written aside, synced, renamed, directory synced.
+//! File operations that survive a power cut: write a temporary file, sync it, rename it, and sync the directory.
 
 use crate::error::{Error, Result};
 use std::{
@@ -9,20 +9,20 @@ use std::{
     path::Path,
 };
 
-/// Syncs a directory, so that names made or removed in it stay so.
+/// Syncs a directory, which makes the creation and removal of its entries durable.
 pub fn sync_dir(dir: &Path) -> Result<()> {
     File::open(dir)
         .and_then(|file| file.sync_all())
         .map_err(|e| Error::io("sync the directory", dir, e))
 }
 
-/// Makes a directory that is this user's alone, and syncs its parent. One that older versions left open to others is closed: what
-/// lies in it names hosts and paths, and holds wrapped keys.
+/// Creates a directory that only the current user can access, and syncs its parent. If an older version left it
+/// accessible to others, its permissions are restricted, because it contains host names, paths and wrapped keys.
 pub fn create_dir(dir: &Path) -> Result<()> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|e| Error::io("create the directory", dir, e))?;
-    let about = fs::metadata(dir).map_err(|e| Error::io("inspect", dir, e))?;
-    let mode = about.permissions().mode();
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|e| Error::io("create the directory", dir, e))?;
+    let metadata = fs::metadata(dir).map_err(|e| Error::io("inspect", dir, e))?;
+    let mode = metadata.permissions().mode();
     if mode & 0o077 != 0 {
         fs::set_permissions(dir, fs::Permissions::from_mode(mode & 0o700))
             .map_err(|e| Error::io("restrict the permissions of", dir, e))?;
@@ -32,7 +32,7 @@ pub fn create_dir(dir: &Path) -> Result<()> {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "the directory is synced right behind it"
+    reason = "the directory is synced immediately afterwards"
 )]
 /// Renames within one file system, durably.
 pub fn rename_durably(from: &Path, to: &Path) -> Result<()> {
@@ -40,16 +40,17 @@ pub fn rename_durably(from: &Path, to: &Path) -> Result<()> {
     parent(to).map_or(Ok(()), sync_dir)
 }
 
-/// Replaces the file at `path` by `bytes`: either the old or the new content is there after a crash.
+/// Atomically replaces the file at `path` with `bytes`. After a crash it has either the old or the new content.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
-    let aside = path.with_extension("tmp");
-    let mut file = File::create(&aside).map_err(|e| Error::io("create", &aside, e))?;
-    file.write_all(bytes).map_err(|e| Error::io("write", &aside, e))?;
-    file.sync_data().map_err(|e| Error::io("sync", &aside, e))?;
-    rename_durably(&aside, path)
+    let temp_path = path.with_extension("tmp");
+    let mut file = File::create(&temp_path).map_err(|e| Error::io("create", &temp_path, e))?;
+    file.write_all(bytes)
+        .map_err(|e| Error::io("write", &temp_path, e))?;
+    file.sync_data().map_err(|e| Error::io("sync", &temp_path, e))?;
+    rename_durably(&temp_path, path)
 }
 
-/// The file's bytes; none when there is no such file.
+/// Reads a file; `None` if it does not exist.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -58,7 +59,7 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Removes a file if it is there; its directory is not synced.
+/// Removes a file if it exists. The directory is not synced.
 pub fn remove(path: &Path) -> Result<()> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(Error::io("remove", path, e)),

@@ -1,58 +1,58 @@
-//! What can go wrong in a controller.
+//! The controller's error type.
 
 use holdfast_core::{ErrorKind, HasKind};
 use holdfast_net::NetError;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// An error of the controller. Texts say what failed, why, and what to do next.
+/// A controller error. Each message states what failed, why, and what to do next.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The catalog, or the edge, said no.
+    /// The catalog or request validation refused the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The operating system refused.
+    /// A file system operation failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
         /// Present-tense verb, for example "open".
         action: &'static str,
-        /// On what.
+        /// The affected path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// Stored bytes are not what they should be.
+    /// Stored data is corrupt.
     #[error("{what} is damaged: {why}")]
     Corrupt {
-        /// What.
+        /// The damaged object.
         what: String,
-        /// How it was noticed, and what to do next.
+        /// How the damage was detected, and what to do next.
         why: String,
     },
-    /// This node cannot answer now; another may.
+    /// This node cannot answer now, but another node may.
     #[error("the catalog is not available: {0}; try again")]
     Unavailable(String),
-    /// A store said no.
+    /// A store operation failed.
     #[error(transparent)]
     Store(#[from] holdfast_store::StoreError),
-    /// Bytes of the repository are not what they should be.
+    /// Repository data is invalid.
     #[error(transparent)]
     Repo(#[from] holdfast_repo::RepoError),
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(String),
-    /// A defect of ours.
+    /// A bug in the controller.
     #[error("internal error: {0}")]
     Internal(String),
 }
 
 impl Error {
-    /// A refusal of that kind.
+    /// Creates a refusal.
     pub fn refused(kind: ErrorKind, text: impl Into<String>) -> Self {
         Self::Refused(Refusal::new(kind, text))
     }
 
-    /// An operating system error with its context.
+    /// Creates an I/O error with its action and path.
     pub fn io(action: &'static str, path: &Path, source: std::io::Error) -> Self {
         Self::Io {
             action,
@@ -61,7 +61,7 @@ impl Error {
         }
     }
 
-    /// Damage.
+    /// Creates an error for the damaged object `what`.
     pub fn corrupt(what: impl Into<String>, why: impl Into<String>) -> Self {
         Self::Corrupt {
             what: what.into(),
@@ -85,25 +85,26 @@ impl HasKind for Error {
     }
 }
 
-/// Short for results of this crate.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Converts a `NetError` to a controller error of the same kind.
 pub fn lift(error: NetError) -> Error {
     Error::refused(error.kind(), error.to_string())
 }
 
-/// Why the catalog said no.
+/// The reason why the catalog refused a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{text}")]
 pub struct Refusal {
-    /// Coarsely.
+    /// The category of the error.
     pub kind: ErrorKind,
-    /// For people: what, why, what next.
+    /// A message for the user: what failed, why, and what to do next.
     pub text: String,
 }
 
 impl Refusal {
-    /// A refusal of that kind.
+    /// Creates a refusal of the given kind.
     #[must_use]
     pub fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
         Self {

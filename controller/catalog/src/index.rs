@@ -1,8 +1,10 @@
-//! The chunk index: (vault, chunk) → where its blobs lie. Derived from the packs, rebuilt at need.
+//! The chunk index, which maps a vault and chunk ID to the locations of its blobs. It is derived from the packs and
+//! rebuilt when needed.
 //!
-//! **Architecture invariants.** The catalog says which packs exist, the packs say what they hold; the index says
-//! nothing of its own. A location whose pack is not in the index's list of packs is never answered. Only packs
-//! that the catalog has registered are added: an unregistered pack could vanish under a snapshot that relies on it.
+//! **Architecture invariants.** The catalog determines which packs exist, and the packs determine their content; the
+//! index holds no information of its own. A location is returned only if its pack is in the index's list of packs. Only
+//! packs that the catalog has registered are added, because an unregistered pack could disappear while a snapshot
+//! relies on it.
 
 mod condemned;
 mod damaged;
@@ -26,38 +28,38 @@ use std::{
 
 pub use holdfast_store::Location;
 
-/// What a pack holds, as it is added.
+/// A pack and its blobs, as added to the index.
 #[derive(Debug, Clone)]
 pub struct IndexedPack {
-    /// The pack.
+    /// The pack's ID.
     pub id: PackId,
-    /// Whose.
+    /// The vault that owns the pack.
     pub vault: VaultId,
-    /// (chunk, offset, length) of each blob.
+    /// The chunk ID, offset and length of each blob.
     pub blobs: Vec<(ChunkId, u32, u32)>,
 }
 
-/// The index. All calls block on files; look-ups run side by side, changes one after the other.
+/// The chunk index. All methods block on file I/O. Lookups run concurrently, and changes are serialised.
 pub struct ChunkIndex {
     dir: PathBuf,
     options: IndexOptions,
-    /// `None` only while it is opened anew after a failed write.
+    /// `None` only while the database is being reopened after a failed write.
     database: RwLock<Option<Database>>,
     live: RwLock<Live>,
     changing: Mutex<()>,
     damaged: Damaged,
-    /// Held while catalog and index learn of a verdict on packs.
+    /// Held while packs are condemned or spared in both the catalog and the index.
     verdicts: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Rows looked at between two releases of the change lock while sweeping.
+/// Keys to sweep per acquisition of the change lock.
 const SWEEP_BATCH: usize = 4096;
 
 impl ChunkIndex {
-    /// Opens the index in `dir`. One that cannot be read is set aside, and an empty one takes its place.
+    /// Opens the index in `dir`. An unreadable index is moved aside and replaced by an empty one.
     ///
     /// # Errors
-    /// `Io` when the directory cannot be used at all.
+    /// `Io` if the directory cannot be used at all.
     pub fn open(dir: &Path, options: IndexOptions) -> Result<Self> {
         let (database, live) = database::open_or_set_aside(dir, &options)?;
         Ok(Self {
@@ -71,10 +73,11 @@ impl ChunkIndex {
         })
     }
 
-    /// For each id whether a blob of it is stored in a pack that is not known to be damaged. Sorted ids are looked up fastest.
+    /// Returns, for each ID, whether it is stored in a pack that is neither damaged nor condemned. Lookups are fastest
+    /// with sorted IDs.
     ///
     /// # Errors
-    /// `Corrupt` when the database is damaged; it is rebuilt at the next start.
+    /// `Corrupt` if the database is damaged; it is rebuilt at the next start.
     pub fn contains(&self, vault: VaultId, ids: &[ChunkId]) -> Result<Vec<bool>> {
         self.reading(|database| {
             let Some(vault) = database.vault_number(vault)? else {
@@ -92,11 +95,11 @@ impl ChunkIndex {
         })
     }
 
-    /// For each id all its locations, the oldest pack first and damaged ones last, of which most blobs are still good; empty
-    /// when it is not stored.
+    /// Returns all locations of each ID, oldest pack first; the list is empty if the ID is not stored. Damaged packs
+    /// come last, and are included because most of their blobs are still intact.
     ///
     /// # Errors
-    /// As [`Self::contains`].
+    /// As for [`Self::contains`].
     pub fn locate(&self, vault: VaultId, ids: &[ChunkId]) -> Result<Vec<Vec<Location>>> {
         self.reading(|database| {
             let Some(vault) = database.vault_number(vault)? else {
@@ -108,13 +111,13 @@ impl ChunkIndex {
                     let Some(value) = database.row(vault, id)? else {
                         return Ok(Vec::new());
                     };
-                    let (mut locations, mut of_damaged) = (Vec::new(), Vec::new());
+                    let (mut locations, mut in_damaged_packs) = (Vec::new(), Vec::new());
                     for row in rows::decode(&value)? {
-                        let places = {
+                        let list = {
                             let live = self.live.read();
                             match (live.is_good(row.pack), live.has(row.pack)) {
                                 (true, _) => &mut locations,
-                                (false, true) => &mut of_damaged,
+                                (false, true) => &mut in_damaged_packs,
                                 (false, false) => continue,
                             }
                         };
@@ -124,24 +127,24 @@ impl ChunkIndex {
                                 .entry(row.pack)
                                 .or_insert(database.pack_of_number(row.pack)?),
                         };
-                        // None: removed between the two looks.
-                        places.extend(pack.map(|pack| Location {
+                        // `pack` is `None` if it was removed between the two lookups.
+                        list.extend(pack.map(|pack| Location {
                             pack,
                             offset: row.offset,
                             len: row.len,
                         }));
                     }
-                    locations.append(&mut of_damaged);
+                    locations.append(&mut in_damaged_packs);
                     Ok(locations)
                 })
                 .collect()
         })
     }
 
-    /// Adds packs, each whole or not at all. Those that are there already stay as they are.
+    /// Adds packs, each atomically. Packs that are already indexed are left unchanged.
     ///
     /// # Errors
-    /// `NoSpace` and `Io` from the file system; the index goes on with what it had.
+    /// `NoSpace` or `Io` from the file system. The index then keeps its previous content.
     pub fn add(&self, packs: &[IndexedPack]) -> Result<()> {
         let _changing = self.changing.lock();
         let added = self.writing(|database| {
@@ -198,10 +201,10 @@ impl ChunkIndex {
         Ok(())
     }
 
-    /// Removes packs: from now on no location of theirs is answered. Their rows go with [`Self::sweep`].
+    /// Removes packs, so that their locations are no longer returned. [`Self::sweep`] deletes their rows later.
     ///
     /// # Errors
-    /// As [`Self::add`].
+    /// As for [`Self::add`].
     pub fn remove(&self, packs: &[PackId]) -> Result<()> {
         let _changing = self.changing.lock();
         let mut numbers = Vec::new();
@@ -236,10 +239,10 @@ impl ChunkIndex {
         self.reading(|database| Ok(database.pack_number(pack)?.is_some()))
     }
 
-    /// At most `limit` packs of the index in the order of their ids, beginning behind `after`.
+    /// Lists at most `limit` indexed packs in ID order, starting after `after`.
     ///
     /// # Errors
-    /// As [`Self::contains`].
+    /// As for [`Self::contains`].
     pub fn packs(&self, after: Option<PackId>, limit: usize) -> Result<Vec<PackId>> {
         self.reading(|database| database.packs(after, limit))
     }
@@ -250,18 +253,18 @@ impl ChunkIndex {
         self.live.read().count()
     }
 
-    /// Whether rows of removed packs still take up room.
+    /// Whether rows of removed packs still occupy space.
     ///
     /// # Errors
-    /// As [`Self::contains`].
+    /// As for [`Self::contains`].
     pub fn needs_sweep(&self) -> Result<bool> {
         self.reading(Database::unswept)
     }
 
-    /// Removes the rows of removed packs and says how many there were. Look-ups and additions go on beside it.
+    /// Deletes the rows of removed packs and returns their number. Lookups and additions continue concurrently.
     ///
     /// # Errors
-    /// As [`Self::add`].
+    /// As for [`Self::add`].
     pub fn sweep(&self) -> Result<u64> {
         let mut removed = 0;
         let mut after: Option<Vec<u8>> = None;
@@ -303,10 +306,10 @@ impl ChunkIndex {
         }
     }
 
-    /// Runs a blocking look-up or change off the async threads.
+    /// Runs a lookup or change on the blocking thread pool.
     ///
     /// # Errors
-    /// Those of `work`; `Internal` when it dies.
+    /// Those of `work`, and `Internal` if it panics.
     pub async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
@@ -327,8 +330,8 @@ impl ChunkIndex {
         result
     }
 
-    /// Runs a change. A database that failed a write takes no more of them until it is opened anew,
-    /// so that happens here: a full disk must not need a restart.
+    /// Runs a change. After a failed write the database refuses further writes until it is reopened. That is done here,
+    /// so that a full disk does not require a restart.
     fn writing<T>(&self, work: impl FnOnce(&Database) -> Result<T>) -> Result<T> {
         if self.database.read().is_none() {
             self.reopen()?;
@@ -349,23 +352,23 @@ impl ChunkIndex {
     }
 
     fn reopen(&self) -> Result<()> {
-        let mut place = self.database.write();
-        // The old one must be closed first: it holds the directory's lock.
-        place.take();
+        let mut slot = self.database.write();
+        // Close the old database first, because it holds the directory lock.
+        slot.take();
         let opened = database::open(&self.dir, &self.options);
         self.note_damage(&opened);
         let (database, mut live) = opened?;
         {
-            let mut before = self.live.write();
-            live.damaged = std::mem::take(&mut before.damaged);
-            live.condemned = std::mem::take(&mut before.condemned);
-            *before = live;
+            let mut current = self.live.write();
+            live.damaged = std::mem::take(&mut current.damaged);
+            live.condemned = std::mem::take(&mut current.condemned);
+            *current = live;
         }
-        *place = Some(database);
+        *slot = Some(database);
         Ok(())
     }
 
-    /// What is damaged now must not be trusted after a restart either.
+    /// If `result` shows corruption, marks the index so that the next start rebuilds it.
     fn note_damage<T>(&self, result: &Result<T>) {
         if let Err(error @ Error::Corrupt { .. }) = result {
             tracing::error!(%error, "the chunk index is damaged; it will be rebuilt at the next start");

@@ -1,8 +1,8 @@
-//! Keys of the catalog's records: a table byte, then parts that sort the way lists are read.
+//! Keys of the catalog's records: a table byte, followed by parts that sort in listing order.
 //!
-//! Ids of snapshots and jobs and numbers of audit records are inverted, so that a forward scan
-//! gives the newest first. Packs are keyed by the entry that registered them, because sled holds
-//! badly many keys in random order.
+//! Snapshot IDs, job IDs and audit sequence numbers are inverted, so that a forward scan returns the newest first.
+//! Packs are keyed by the entry that registered them, because sled handles large numbers of randomly ordered keys
+//! poorly.
 
 #![allow(
     missing_docs,
@@ -14,10 +14,11 @@ use holdfast_core::{
     JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
 };
 
-/// A table: the first byte of its keys. Bytes below 0x10 belong to the store itself.
+/// Identifies a table: the first byte of its keys. Bytes below 0x10 are reserved for `CatalogStore`.
 pub type Table = u8;
 
-// Each table is named after its record in `model`.
+// Most tables are named after their record in `model`. `ROOM` holds the `FreeSpaceHistory`, `TOLD` the `SentAlert`
+// records, and `COUNTED` the counted time.
 pub const META: Table = 0x10;
 pub const CLOCK: Table = 0x11;
 pub const GC: Table = 0x12;
@@ -86,7 +87,7 @@ pub const RECOVERY_ACTIVE: Table = 0xc3;
 pub const DRILL_OPEN: Table = 0xc8;
 pub const DRILL_RECORD: Table = 0xc9;
 
-/// A key of `table` with these parts.
+/// Builds a key from a table and its parts.
 #[must_use]
 pub fn key(table: Table, parts: &[&[u8]]) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + parts.iter().map(|part| part.len()).sum::<usize>());
@@ -171,7 +172,7 @@ pub fn policy(name: &Name) -> Vec<u8> {
     key(POLICY, &[name.as_str().as_bytes()])
 }
 
-/// Keys of concerns are texts of any length.
+/// The key of a sent alert. The concern's key is hashed, because it can have any length.
 #[must_use]
 pub fn told(concern: &str) -> Vec<u8> {
     key(TOLD, &[&blake3::hash(concern.as_bytes()).as_bytes()[..16]])
@@ -192,7 +193,7 @@ pub fn group(name: &Name) -> Vec<u8> {
     key(GROUP, &[name.as_str().as_bytes()])
 }
 
-/// Runs of one group, newest first.
+/// Prefix of one group's runs, which sort newest first.
 #[must_use]
 pub fn group_run_prefix(group: &Name) -> Vec<u8> {
     key(GROUP_RUN, &[group.as_str().as_bytes(), &[0]])
@@ -206,13 +207,13 @@ pub fn group_run(group: &Name, number: u64, created_at: UnixMillis) -> Vec<u8> {
     key
 }
 
-/// The name of a source's group.
+/// The key that maps a source to the name of its group.
 #[must_use]
 pub fn group_member(source: &SourceRef) -> Vec<u8> {
     key(GROUP_MEMBER, &[source.to_string().as_bytes()])
 }
 
-/// The run to which a snapshot belongs.
+/// The key that maps a snapshot to its group run.
 #[must_use]
 pub fn group_snapshot(id: SnapshotId) -> Vec<u8> {
     key(GROUP_SNAPSHOT, &[id.as_bytes()])
@@ -223,10 +224,10 @@ pub fn job(id: JobId) -> Vec<u8> {
     key(JOB, &[&inverted(id.as_bytes())])
 }
 
-/// Active jobs of one agent, oldest first.
+/// Prefix of one agent's active jobs, which sort oldest first.
 #[must_use]
 pub fn job_active_prefix(agent: &Name) -> Vec<u8> {
-    // Names contain no NUL: no agent's prefix is another's.
+    // Names contain no NUL, so one agent's prefix never matches another agent's keys.
     key(JOB_ACTIVE, &[agent.as_str().as_bytes(), &[0]])
 }
 
@@ -235,7 +236,7 @@ pub fn job_active(agent: &Name, id: JobId) -> Vec<u8> {
     key(JOB_ACTIVE, &[agent.as_str().as_bytes(), &[0], id.as_bytes()])
 }
 
-/// The job that backed a PostgreSQL cluster up last; whether it still does is for the job's record to say.
+/// The key of the job that last backed up a PostgreSQL cluster. The job's own record shows whether it is still running.
 #[must_use]
 pub fn cluster_job(system_id: u64) -> Vec<u8> {
     key(CLUSTER_JOB, &[&system_id.to_be_bytes()])
@@ -256,7 +257,7 @@ pub fn snapshot(id: SnapshotId) -> Vec<u8> {
     key(SNAPSHOT, &[&inverted(id.as_bytes())])
 }
 
-/// Snapshots of one source, newest first.
+/// Prefix of one source's snapshots, which sort newest first.
 #[must_use]
 pub fn snapshot_by_source_prefix(source: &SourceRef) -> Vec<u8> {
     key(SNAPSHOT_BY_SOURCE, &[source.to_string().as_bytes(), &[0]])
@@ -275,12 +276,13 @@ pub fn journal_page(id: SnapshotId) -> Vec<u8> {
     key(JOURNAL_PAGE, &[id.as_bytes()])
 }
 
+/// The key of a root object whose record was removed and that has yet to be deleted from the store.
 #[must_use]
 pub fn root_gone(vault: VaultId, id: SnapshotId) -> Vec<u8> {
     key(ROOT_GONE, &[vault.as_bytes(), id.as_bytes()])
 }
 
-/// Files of one source's journal by name: timelines and positions are in order as names are.
+/// Prefix of the files in one source's journal. They sort by name, and therefore by timeline and position.
 #[must_use]
 pub fn journal_file_prefix(source: &SourceRef, generation: Generation) -> Vec<u8> {
     journal_file(source, generation, "")
@@ -303,7 +305,7 @@ pub fn journal_file(source: &SourceRef, generation: Generation, name: &str) -> V
     )
 }
 
-/// Closed journals of one source, oldest first.
+/// Prefix of one source's closed journals, which sort oldest first.
 #[must_use]
 pub fn journal_closed_prefix(source: &SourceRef) -> Vec<u8> {
     key(JOURNAL_CLOSED, &[source.to_string().as_bytes(), &[0]])
@@ -330,6 +332,7 @@ pub fn pack(vault: VaultId, index: u64, ordinal: u32) -> Vec<u8> {
     )
 }
 
+/// The key that maps a pack ID to the location of the pack's record.
 #[must_use]
 pub fn pack_place(id: PackId) -> Vec<u8> {
     key(PACK_PLACE, &[id.as_bytes()])

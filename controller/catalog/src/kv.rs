@@ -1,4 +1,4 @@
-//! Reading and writing typed records over plain keys and values; transactions that know their hash.
+//! Typed records on top of a key-value store, and transactions that maintain the catalog hash.
 
 use crate::error::{Error, Result};
 use serde::{Serialize, de::DeserializeOwned};
@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 
 /// Version byte in front of every persisted record.
 const RECORD_VERSION: u8 = 1;
-/// Rows that a scan takes at a time, so that no lock is held over a whole table.
+/// Number of rows that a scan reads at a time, so that no lock is held for a whole table.
 const SCAN_PAGE: usize = 1000;
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
-/// New values of keys; none = the key goes.
+/// New values by key. `None` deletes the key.
 pub type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// Something that records can be read from.
+/// A key-value store from which records can be read.
 pub trait Read {
     /// The value of `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
@@ -28,7 +28,7 @@ pub trait Read {
         self.get(key)?.map(|value| decode(&value)).transpose()
     }
 
-    /// Calls `each` with every row of `prefix`, in order, until it answers `false`.
+    /// Calls `each` for every row with `prefix`, in order, until it returns `false`.
     fn scan(&self, prefix: &[u8], mut each: impl FnMut(&[u8], &[u8]) -> Result<bool>) -> Result<()>
     where
         Self: Sized,
@@ -50,7 +50,7 @@ pub trait Read {
     }
 }
 
-/// A record as stored: version byte, then MessagePack with named fields.
+/// Encodes a record for storage: a version byte, then MessagePack with named fields.
 pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
     let mut bytes = vec![RECORD_VERSION];
     rmp_serde::encode::write_named(&mut bytes, record)
@@ -58,7 +58,7 @@ pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The record that [`encode`] made.
+/// Decodes a record that [`encode`] produced.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     match bytes.split_first() {
         Some((&RECORD_VERSION, rest)) => {
@@ -75,7 +75,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     }
 }
 
-/// Sum modulo 2^256 of the hashes of all records: changes with any of them, whatever their order.
+/// The sum of the hashes of all records, modulo 2^256. It depends on every record, but not on their order.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct CatalogHash([u64; 4]);
 
@@ -84,25 +84,25 @@ impl CatalogHash {
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         let mut carry = false;
         for (sum, word) in self.0.iter_mut().zip(record_words(key, value)) {
-            let (partial, over) = sum.overflowing_add(word);
-            let (total, over_carry) = partial.overflowing_add(u64::from(carry));
+            let (partial, overflow) = sum.overflowing_add(word);
+            let (total, carry_overflow) = partial.overflowing_add(u64::from(carry));
             *sum = total;
-            carry = over || over_carry;
+            carry = overflow || carry_overflow;
         }
     }
 
-    /// Takes a record away that was added before.
+    /// Subtracts a record that was added before.
     pub fn remove(&mut self, key: &[u8], value: &[u8]) {
         let mut borrow = false;
         for (sum, word) in self.0.iter_mut().zip(record_words(key, value)) {
-            let (partial, under) = sum.overflowing_sub(word);
-            let (total, under_borrow) = partial.overflowing_sub(u64::from(borrow));
+            let (partial, underflow) = sum.overflowing_sub(word);
+            let (total, borrow_underflow) = partial.overflowing_sub(u64::from(borrow));
             *sum = total;
-            borrow = under || under_borrow;
+            borrow = underflow || borrow_underflow;
         }
     }
 
-    /// 32 bytes, lowest first.
+    /// Returns the sum as 32 little-endian bytes.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 32] {
         let mut bytes = [0; 32];
@@ -112,7 +112,7 @@ impl CatalogHash {
         bytes
     }
 
-    /// What [`Self::to_bytes`] gave.
+    /// The inverse of [`Self::to_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: &[u8; 32]) -> Self {
         let mut words = [0; 4];
@@ -139,23 +139,23 @@ impl std::fmt::Debug for CatalogHash {
 
 fn record_words(key: &[u8], value: &[u8]) -> [u64; 4] {
     let mut hasher = blake3::Hasher::new();
-    // The length keeps (key, value) apart from another split of the same bytes.
+    // The key length distinguishes this pair from a different split of the same bytes.
     hasher.update(&(key.len() as u64).to_le_bytes());
     hasher.update(key);
     hasher.update(value);
     CatalogHash::from_bytes(hasher.finalize().as_bytes()).0
 }
 
-/// Changes over something readable, kept apart until they are written together.
+/// A transaction: buffers changes on top of `base` until they are written together.
 pub struct Txn<'a, R: Read> {
     base: &'a R,
     changes: Changes,
-    // Set while a command runs: what it changed goes away again when it is refused.
+    // The changes of the command being applied. They are discarded if it is refused.
     savepoint: Option<Changes>,
 }
 
 impl<'a, R: Read> Txn<'a, R> {
-    /// No changes yet.
+    /// Starts an empty transaction.
     pub fn new(base: &'a R) -> Self {
         Self {
             base,
@@ -171,7 +171,7 @@ impl<'a, R: Read> Txn<'a, R> {
         Ok(())
     }
 
-    /// Takes the record at `key` away.
+    /// Deletes the record at `key`.
     pub fn delete(&mut self, key: Vec<u8>) {
         self.put_raw(key, None);
     }
@@ -183,24 +183,24 @@ impl<'a, R: Read> Txn<'a, R> {
             .insert(key, value);
     }
 
-    /// From here on, [`Self::roll_back`] forgets changes.
+    /// Starts a command, whose changes [`Self::roll_back`] can discard.
     pub fn begin_command(&mut self) {
         self.savepoint = Some(BTreeMap::new());
     }
 
-    /// Keeps what the command changed.
+    /// Keeps the changes of the current command.
     pub fn keep(&mut self) {
         if let Some(inner) = self.savepoint.take() {
             self.changes.extend(inner);
         }
     }
 
-    /// Forgets what the command changed.
+    /// Discards the changes of the current command.
     pub fn roll_back(&mut self) {
         self.savepoint = None;
     }
 
-    /// The changes, and the hash of the state after them, given the one before.
+    /// Returns the changes and the catalog hash after them. `hash` is the hash before them.
     pub fn finish(self, mut hash: CatalogHash) -> Result<(Changes, CatalogHash)> {
         let mut changes = self.changes;
         if let Some(inner) = self.savepoint {
@@ -250,11 +250,11 @@ impl<R: Read> Read for Txn<'_, R> {
                     .take_while(|(key, _)| key.starts_with(prefix)),
             );
         }
-        // Each change can hide at most one row below it.
-        let below = self
+        // Each change can hide at most one row of the base.
+        let base_rows = self
             .base
             .page(prefix, after, limit.saturating_add(overlay.len()))?;
-        let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = below.into_iter().collect();
+        let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = base_rows.into_iter().collect();
         for (key, value) in overlay {
             match value {
                 Some(value) => rows.insert(key.clone(), value.clone()),
@@ -287,7 +287,7 @@ impl Read for MemoryKv {
 }
 
 impl MemoryKv {
-    /// Writes changes.
+    /// Applies the changes.
     pub fn write(&mut self, changes: Changes) {
         for (key, value) in changes {
             match value {

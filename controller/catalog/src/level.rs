@@ -1,4 +1,5 @@
-//! Cluster levels: which commands need which level, and which level is in force.
+//! Cluster levels, which enable new features only when all members support them: the level that each command needs, and
+//! the level in force.
 
 use crate::{
     command::{Command, NewPage},
@@ -23,10 +24,11 @@ pub const ANOMALIES: u8 = 3;
 /// snapshots to drill reports.
 pub const DRILL_OPTIONS: u8 = 3;
 
-/// The level at which entries are applied. A single controller always uses the level of its program.
+/// Returns the level at which entries are applied. A single controller always uses the highest level that its version
+/// supports.
 ///
 /// # Errors
-/// When the catalog cannot be read.
+/// If the catalog cannot be read.
 pub fn in_force(view: &impl Queries) -> Result<u8> {
     Ok(view.roster()?.map_or(CLUSTER_LEVEL, |roster| roster.level))
 }
@@ -85,8 +87,8 @@ impl Command {
         }
     }
 
-    /// The level of the fields that the command sets. `apply` checks only this: an older leader cannot set these fields,
-    /// but it can propose any file name.
+    /// Returns the level required by the fields that the command sets. `apply` checks only this level, because an older
+    /// leader cannot set these fields but can propose any file name.
     pub(super) fn field_level(&self) -> u8 {
         let uses_streams = match self {
             Self::Roster(RosterChange::SetAddresses { .. }) => return ADDRESSES,

@@ -1,4 +1,4 @@
-//! The records that the catalog keeps. Everything here is agreed on by Raft and equal on every node.
+//! The catalog's record types. All records are replicated by Raft and are identical on every node.
 //!
 //! Times are catalog time in milliseconds since 1970 ([`UnixMillis`]); an index is a Raft log index.
 
@@ -63,25 +63,25 @@ pub(super) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// What the cluster is: written once, when it is founded.
+/// The cluster's identity and global settings, created by `init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// Its name, as given to `init`.
+    /// The cluster's name, as given to `init`.
     pub name: String,
-    /// Grows when a cluster is founded anew from a surviving site; lower ones are refused.
+    /// Increases when a failover to a surviving site is forced. Lower generations are refused.
     pub generation: u64,
-    /// age recipient of the recovery kit, as text.
+    /// The age recipient of the recovery kit, as text.
     pub recovery_recipient: String,
-    /// Ed25519 public keys of the admins, 32 bytes each.
+    /// Ed25519 public keys of the administrators, 32 bytes each.
     pub admin_keys: Vec<AdminKey>,
     /// BLAKE3 of the root CA's certificate.
     #[serde(with = "serde_bytes")]
     pub root_ca_fingerprint: Vec<u8>,
-    /// When it was founded.
+    /// When the cluster was created.
     pub founded_at: UnixMillis,
-    /// Where controllers are or will be, beside what hosts know from their tokens.
+    /// Current and planned controller addresses, in addition to those that hosts know from their join tokens.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
 }
@@ -90,27 +90,27 @@ pub struct Meta {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdminKey(#[serde(with = "serde_bytes")] pub Vec<u8>);
 
-/// A domain of keys and deduplication. Its key objects are records of their own.
+/// The scope of encryption keys and deduplication. Its key objects are separate records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vault {
-    /// The vault.
+    /// The vault's ID.
     pub id: VaultId,
-    /// Its name, unique in the cluster.
+    /// The vault's name, unique in the cluster.
     pub name: Name,
-    /// Key objects 0..key_objects exist.
+    /// The number of key objects, which are numbered from 0.
     pub key_objects: u32,
-    /// When it was made.
+    /// When the vault was created.
     pub created_at: UnixMillis,
 }
 
-/// What a vault holds, and when it last lost something.
+/// A vault's storage usage, and when it last lost packs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VaultUse {
-    /// Packs registered and not deleted.
+    /// The number of packs that are registered and not deleted.
     pub packs: u64,
-    /// Their bytes.
+    /// Their total size in bytes.
     pub bytes: u64,
-    /// Index of the last entry that deleted packs of this vault or noted that some are damaged; 0 = never.
+    /// Index of the last entry that deleted packs of this vault or recorded them as damaged; 0 = never.
     #[serde(rename = "last_deletion_index")]
     pub last_loss_index: u64,
     /// Index of the last entry that deleted a damaged pack. Older snapshots may rely on any pack registered before it.
@@ -118,48 +118,49 @@ pub struct VaultUse {
     pub last_repair_index: u64,
 }
 
-/// A host that has joined.
+/// An agent that has joined the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Agent {
-    /// Its name.
+    /// The agent's name.
     pub name: Name,
-    /// The vault it writes to and reads from.
+    /// The vault that it writes to and reads from.
     pub vault: VaultId,
-    /// Grows when a rebuilt host takes the name over; certificates of lower ones are refused.
+    /// Increases when a rebuilt host takes over the name. Certificates of lower incarnations are refused.
     pub incarnation: u32,
     /// Ed25519 public key that signs its roots; empty until its first hello.
     #[serde(with = "serde_bytes")]
     pub signing_key: Vec<u8>,
-    /// age X25519 recipient, as text bytes.
+    /// The age X25519 recipient, as the bytes of its text form.
     #[serde(with = "serde_bytes")]
     pub sealing_key: Vec<u8>,
-    /// MAC over both keys under a vault-derived key: clients check it, controllers cannot.
+    /// MAC of both keys under a key derived from the vault's. Clients verify it; controllers cannot.
     #[serde(with = "serde_bytes")]
     pub keys_mac: Vec<u8>,
     /// When this incarnation joined.
     pub joined_at: UnixMillis,
-    /// Paths that its own configuration allows, as it last said.
+    /// The paths that the agent's configuration allows, as last reported.
     pub allow: Vec<String>,
-    /// Program version, as it last said.
+    /// The agent's version, as last reported.
     pub version: String,
-    /// Its key epoch.
+    /// The agent's key rotation state.
     #[serde(default, skip_serializing_if = "Rotation::is_empty")]
     pub rotation: Rotation,
 }
 
-/// An administrator whose certificate was renewed. Of others every certificate of the root counts.
+/// An administrator whose certificate was renewed. Without such a record, every certificate under the root CA is valid
+/// for the name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admin {
-    /// The name.
+    /// The administrator's name.
     pub name: Name,
-    /// Certificates of lower ones are refused.
+    /// Certificates of lower incarnations are refused.
     pub incarnation: u32,
-    /// When that was renewed; 0 = not known.
+    /// When the certificate was renewed; 0 = unknown.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub renewed_at: UnixMillis,
 }
 
-/// What a joining host becomes.
+/// The role that a join token grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TokenRole {
@@ -169,30 +170,30 @@ pub enum TokenRole {
     Controller,
 }
 
-/// A join token, found by the hash of what the joining host shows.
+/// A join token, looked up by the hash of the credential that the joining host presents.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// BLAKE3 of derive("join-auth", secret).
     pub auth_hash: [u8; 32],
-    /// What it makes.
+    /// The role of the joining host.
     pub role: TokenRole,
-    /// The name that the host gets.
+    /// The name of the joining host.
     pub name: Name,
-    /// Its vault; none for controllers.
+    /// The agent's vault; `None` for controllers.
     pub vault: Option<VaultId>,
-    /// The vault's keys under derive("join-wrap", secret).
+    /// The vault's keys, encrypted with derive("join-wrap", secret).
     #[serde(with = "serde_bytes")]
     pub wrapped_vault: Vec<u8>,
-    /// Refused from then on.
+    /// The token is refused from this time on.
     pub expires_at: UnixMillis,
-    /// The name may exist: a rebuilt host takes it over.
+    /// Whether a rebuilt host may take over an existing name.
     pub replace: bool,
-    /// Used, and when.
+    /// When the token was used, if it was.
     pub used_at: Option<UnixMillis>,
 }
 
 impl Token {
-    /// Whether a host of that name may join with it now.
+    /// Whether a host with that name may join with this token now.
     #[must_use]
     pub fn is_good(&self, name: &Name, now: UnixMillis) -> bool {
         self.used_at.is_none() && now < self.expires_at && self.name == *name
@@ -208,7 +209,7 @@ impl std::fmt::Debug for Token {
     }
 }
 
-/// Counts of one backup run; see `RunStats` in types.proto.
+/// Statistics of one backup; see `RunStats` in types.proto.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -232,70 +233,70 @@ pub struct RunStats {
     pub packs: u64,
 }
 
-/// Something that could not be backed up.
+/// A path that could not be backed up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// Path as bytes.
+    /// The path, as bytes.
     #[serde(with = "serde_bytes")]
     pub path: Vec<u8>,
-    /// Why.
+    /// Why it was not backed up.
     pub reason: String,
 }
 
-/// What a job does.
+/// The kind of a job, with its parameters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobWork {
-    /// Backs its source up.
+    /// Backs up the job's source.
     Backup,
     /// Restores a snapshot onto its agent's host.
     Restore(RestoreSpec),
-    /// Looks whether its source can be backed up as it should be.
+    /// Checks whether the source is set up correctly for backups.
     Check,
-    /// Tries a snapshot in its agent's scratch directory.
+    /// Tests a snapshot by restoring it into the agent's scratch directory.
     TestRestore(TestRestoreSpec),
     /// Restores a snapshot into a drill's scratch directory.
     DrillRestore(DrillRestoreSpec),
     /// Removes the scratch data of the named plan's drill.
     DrillCleanup(Name),
-    /// Restores a whole PostgreSQL backup onto its agent's host. Another work than `Restore`, so that no earlier version takes it
-    /// for one of files.
+    /// Restores a whole PostgreSQL cluster onto the agent's host. It is separate from `Restore`, so that no earlier
+    /// version mistakes it for a file restore.
     RestoreCluster(ClusterRestoreSpec),
-    /// Restores a snapshot as its source kind defines.
+    /// Restores a snapshot in a way that is specific to its source kind.
     RestoreSource(SourceRestoreSpec),
     /// Executes a step of a recovery plan.
     Action(ActionSpec),
 }
 
-/// Where a job stands.
+/// The state of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JobState {
-    /// Waits for its agent.
+    /// Waiting for its agent.
     Queued,
-    /// Its agent was told.
+    /// Offered to its agent.
     Offered,
-    /// Its agent won it and works.
+    /// The agent has claimed the job and is running it.
     Running,
-    /// Done.
+    /// Finished successfully.
     Succeeded,
-    /// Done, but some of it could not be.
+    /// Finished, but part of the work could not be done.
     Partial,
-    /// Over, not done.
+    /// Finished with an error.
     Failed,
-    /// Over: the agent was lost, and it is not safe to begin again by itself.
+    /// The agent was lost, and the job cannot safely be restarted automatically.
     Interrupted,
-    /// Over: someone asked.
+    /// Cancelled on request.
     Cancelled,
 }
 
 impl JobState {
-    /// Whether the job is over.
+    /// Whether the job has reached a final state.
     #[must_use]
     pub fn is_over(self) -> bool {
         !matches!(self, Self::Queued | Self::Offered | Self::Running)
     }
 
-    /// Name on the wire.
+    /// Returns the name used in the protocol.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -310,7 +311,7 @@ impl JobState {
         }
     }
 
-    /// The state of that wire name.
+    /// Parses the name used in the protocol.
     #[must_use]
     pub fn from_wire(name: &str) -> Option<Self> {
         [
@@ -328,41 +329,41 @@ impl JobState {
     }
 }
 
-/// How a job ended.
+/// The result of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobOutcome {
-    /// One of the states that are over.
+    /// The final state.
     pub state: JobState,
-    /// Kind of the error, if it failed.
+    /// The kind of error, if the job failed.
     pub error_kind: Option<ErrorKind>,
-    /// The error's text, if it failed.
+    /// The error message, if the job failed.
     pub error: String,
-    /// The snapshot that a backup made.
+    /// The snapshot that a backup created.
     pub snapshot: Option<SnapshotId>,
-    /// Counts.
+    /// The job's statistics.
     pub stats: RunStats,
-    /// The limits that it ran under, as its agent read them back; none when it did not say.
+    /// The resource limits that were in effect, as the agent read them back; `None` if it reported none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsInForce>,
-    /// What a check or a test restore found.
+    /// The problems that a check or a test restore found.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<CheckFinding>,
-    /// What a test restore came to; none when it came to no verdict.
+    /// The report of a test restore; `None` if it reached no verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test: Option<Box<TestReport>>,
-    /// What became of a whole PostgreSQL backup that was restored.
+    /// The report of a PostgreSQL cluster restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Box<ClusterReport>>,
 }
 
-/// Something that a check found.
+/// A problem that a check found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckFinding {
-    /// A setting, a path, a right.
+    /// The subject, such as a setting, a path or a permission.
     pub what: String,
     /// Why it is wrong.
     pub why: String,
-    /// The line that mends it.
+    /// The command or configuration line that fixes it.
     pub fix: String,
 }
 
@@ -387,90 +388,91 @@ pub struct LimitsInForce {
 /// A unit of work for an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// The job.
+    /// The job's ID.
     pub id: JobId,
-    /// What it does.
+    /// The kind of job, with its parameters.
     pub work: JobWork,
     /// The source that is backed up, or whose snapshot is restored.
     pub source: SourceRef,
-    /// Who carries it out.
+    /// The agent that runs the job.
     pub agent: Name,
-    /// Where it stands.
+    /// The current state.
     pub state: JobState,
-    /// Counts from 1; grows when it is queued again after its agent was lost.
+    /// The attempt number, from 1. It increases when the job is queued again after its agent was lost.
     pub attempt: u32,
-    /// When it was asked for.
+    /// When the job was requested.
     pub created_at: UnixMillis,
-    /// No attempt begins before that.
+    /// No attempt starts before this time.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub not_before: UnixMillis,
-    /// When its present attempt began; 0 = not yet.
+    /// When the current attempt started; 0 = not yet.
     pub started_at: UnixMillis,
-    /// When it was over; 0 = not yet.
+    /// When the job finished; 0 = not yet.
     pub finished_at: UnixMillis,
-    /// How it ended; none while it is not over.
+    /// The result; `None` until the job has finished.
     pub outcome: Option<JobOutcome>,
-    /// The session of its present attempt.
+    /// The session of the current attempt.
     pub session: Option<SessionId>,
-    /// Who asked, as in audit records.
+    /// The requester, in the format of audit records.
     pub requested_by: String,
-    /// W3C traceparent of whoever asked; may be empty.
+    /// W3C traceparent of the request; may be empty.
     pub trace: String,
 }
 
-/// Where a session stands.
+/// The state of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SessionState {
-    /// May write.
+    /// The session may write.
     Open,
-    /// Its snapshot is visible.
+    /// The session's snapshot is visible.
     Committed,
-    /// Its agent gave up.
+    /// The session was closed without a commit.
     Closed,
-    /// Its lease ended.
+    /// The session's lease expired.
     Expired,
 }
 
-/// One agent's run.
+/// An agent's write access to a vault, for one backup attempt or for appending to a journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// The session.
+    /// The session's ID.
     pub id: SessionId,
-    /// What it backs up.
+    /// The source being backed up.
     pub source: SourceRef,
-    /// Where it writes.
+    /// The vault that the session writes to.
     pub vault: VaultId,
-    /// Who runs it.
+    /// The agent that runs the session.
     pub agent: Name,
-    /// Which incarnation of that name.
+    /// The incarnation of that agent.
     pub incarnation: u32,
-    /// The job that it serves.
+    /// The job to which the session belongs.
     pub job: JobId,
-    /// Which attempt of that job.
+    /// The attempt number of that job.
     pub attempt: u32,
-    /// Index of the entry that opened it: every later call must show it.
+    /// Index of the entry that opened the session. Every later call must present it.
     pub fence: u64,
-    /// Newest visible snapshot of the source when it opened; kept until the session is over.
+    /// The source's newest visible snapshot when the session opened. It is retained until the session ends.
     pub parent: Option<SnapshotId>,
-    /// The id that its snapshot will have.
+    /// The ID that the new snapshot will have.
     pub snapshot: SnapshotId,
-    /// The number that its snapshot will have.
+    /// The sequence number that the new snapshot will have.
     pub sequence: u64,
-    /// When it opened.
+    /// When the session opened.
     pub opened_at: UnixMillis,
-    /// Where it stands.
+    /// The current state.
     pub state: SessionState,
-    /// When it was over; 0 = not yet.
+    /// When the session ended; 0 = not yet.
     pub ended_at: UnixMillis,
-    /// Why it was over, for people.
+    /// Why the session ended, as a message for users.
     pub reason: String,
-    /// Packs that it registered.
+    /// The number of packs that the session registered.
     pub packs: u64,
-    /// It appends to its source's journal instead of making a snapshot: its job, snapshot, sequence and parent say nothing.
+    /// Whether the session appends to a journal instead of creating a snapshot. If so, `job`, `snapshot`, `sequence`
+    /// and `parent` are unused.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_journal: bool,
-    /// Its agent itself said that no snapshot comes of it.
+    /// Whether the agent itself reported that the session will produce no snapshot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub given_up: bool,
 }

@@ -1,4 +1,4 @@
-//! Which packs and roots a command registers. In a cluster they are mirrored before the command is proposed.
+//! Lists the packs and roots that a command registers. In a cluster they are mirrored before the command is proposed.
 
 use crate::{command::Command, model::RosterChange};
 use holdfast_store::ObjectKind;

@@ -1,4 +1,4 @@
-//! Typed questions to the catalog, the same for `apply`, services and tools.
+//! Typed queries of the catalog, shared by `apply`, services and tools.
 
 pub mod groups;
 pub mod ranges;
@@ -20,46 +20,46 @@ use holdfast_core::{JobId, Name, PackId, SessionId, SnapshotId, SourceRef, UnixM
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 
-/// Where a pack's record is.
+/// The location of a pack's record: the parts of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackPlace {
-    /// Whose.
+    /// The pack's vault.
     pub vault: VaultId,
-    /// Index of the entry that registered it.
+    /// Index of the entry that registered the pack.
     pub index: u64,
-    /// Which of that entry's packs.
+    /// The pack's position within that entry.
     pub ordinal: u32,
 }
 
-/// A registered pack that was found damaged: nothing new relies on it, and what it holds is read from it only where there is
-/// no other place.
+/// A registered pack that was found damaged. No new data may rely on it, and its blobs are read from it only if no
+/// other pack has them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackDamage {
-    /// The pack.
+    /// The pack's ID.
     pub id: PackId,
-    /// Whose.
+    /// The pack's vault.
     pub vault: VaultId,
-    /// When that was noted.
+    /// When the damage was recorded.
     pub noted_at: UnixMillis,
 }
 
-/// Part of a list, and the key to go on from.
+/// One page of a list, with the cursor for the next page.
 #[derive(Debug, Clone)]
 pub struct Page<T> {
     /// The records.
     pub items: Vec<T>,
-    /// Give it as `after` for what follows; none at the end.
+    /// The value to pass as `after` for the next page; `None` at the end.
     pub next: Option<Vec<u8>>,
 }
 
-/// The catalog as one node has applied it, now: each call sees the state of its moment.
+/// A live view of one node's catalog. Each call sees the state at the time of that call.
 #[derive(Clone)]
 pub struct CatalogView {
     store: Arc<CatalogStore>,
 }
 
 impl CatalogView {
-    /// A view of this store.
+    /// Creates a view of `store`.
     #[must_use]
     pub fn new(store: Arc<CatalogStore>) -> Self {
         Self { store }
@@ -71,7 +71,7 @@ impl CatalogView {
         self.store.applied_index()
     }
 
-    /// The catalog hash at that index, both of one moment.
+    /// Returns the applied index and the catalog hash at that index, read atomically.
     #[must_use]
     pub fn hash(&self) -> (u64, String) {
         let (index, hash) = self.store.index_and_hash();
@@ -89,7 +89,7 @@ impl Read for CatalogView {
     }
 }
 
-/// Typed questions. A page's `after` is the `next` of the page before.
+/// Typed queries. To read the next page of a list, pass the previous page's `next` as `after`.
 pub trait Queries: Read + Sized {
     /// At most `limit` records under `prefix`.
     fn list<T: DeserializeOwned>(
@@ -121,7 +121,7 @@ pub trait Queries: Read + Sized {
         Ok(items)
     }
 
-    /// What the cluster is; none before it is founded.
+    /// The cluster's identity; `None` before it is initialised.
     fn meta(&self) -> Result<Option<Meta>> {
         self.record(&[keys::META])
     }
@@ -131,33 +131,33 @@ pub trait Queries: Read + Sized {
         Ok(self.record(&[keys::CLOCK])?.unwrap_or(0))
     }
 
-    /// The last time that catalog time leapt ahead, for a while.
+    /// The last forward jump of catalog time. The record expires after a while.
     fn clock_leap(&self) -> Result<Option<ClockLeap>> {
         self.record(&[keys::CLOCK_LEAP])
     }
 
-    /// Milliseconds that controllers have counted until the last entry, each on its boot clock. Time without a controller is not in it:
-    /// whatever a date is set to, nothing is older by this than it is.
+    /// Counted time: the milliseconds that controllers have measured on their boot clocks, up to the last entry. It
+    /// excludes periods without a running controller and ignores the date, so it never overstates an age.
     fn counted_time(&self) -> Result<u64> {
         Ok(self.record(&[keys::COUNTED])?.unwrap_or(0))
     }
 
-    /// The garbage collection that runs.
+    /// The garbage collection in progress.
     fn gc_run(&self) -> Result<Option<GcRun>> {
         self.record(&[keys::GC])
     }
 
-    /// A vault.
+    /// The vault with that ID.
     fn vault(&self, id: VaultId) -> Result<Option<Vault>> {
         self.record(&keys::vault(id))
     }
 
-    /// The job that backed a PostgreSQL cluster up last.
+    /// The job that last backed up a PostgreSQL cluster.
     fn cluster_job(&self, system_id: u64) -> Result<Option<JobId>> {
         self.record(&keys::cluster_job(system_id))
     }
 
-    /// The vault of that name.
+    /// The vault with that name.
     fn vault_by_name(&self, name: &Name) -> Result<Option<Vault>> {
         match self.record::<VaultId>(&keys::vault_name(name))? {
             Some(id) => self.vault(id),
@@ -176,31 +176,32 @@ pub trait Queries: Read + Sized {
         Ok(objects.into_iter().map(serde_bytes::ByteBuf::into_vec).collect())
     }
 
-    /// What a vault holds.
+    /// A vault's storage usage.
     fn vault_use(&self, id: VaultId) -> Result<VaultUse> {
         Ok(self.record(&keys::vault_use(id))?.unwrap_or_default())
     }
 
-    /// An agent.
+    /// The agent with that name.
     fn agent(&self, name: &Name) -> Result<Option<Agent>> {
         self.record(&keys::agent(name))
     }
 
-    /// An agent that was deleted: what it stored stays, and a host that joins under its name is its next incarnation.
+    /// A deleted agent. Its backups are retained, and a host that joins under its name becomes its next incarnation.
     fn deleted_agent(&self, name: &Name) -> Result<Option<Agent>> {
         self.record(&keys::agent_deleted(name))
     }
 
-    /// What was decided when a host of that name was deleted last, also if there is one again.
+    /// The retention period that was set when an agent of that name was last deleted, even if the name is in use again.
     fn last_retirement(&self, agent: &Name) -> Result<Option<Retirement>> {
         self.record(&keys::retirement(agent))
     }
 
-    /// How long a source is kept whose hosts are all deleted; none while one is there, and where it is kept for ever.
+    /// The retention period of a source whose agents are all deleted; `None` if one still exists or the source is
+    /// retained forever.
     fn retirement(&self, source: &SourceRef) -> Result<Option<Retirement>> {
         let Some(retirement) = self
             .last_retirement(&source.agent)?
-            .filter(|kept| kept.until != 0)
+            .filter(|last| last.until != 0)
         else {
             return Ok(None);
         };
@@ -212,32 +213,32 @@ pub trait Queries: Read + Sized {
         Ok(Some(retirement))
     }
 
-    /// Agents by name.
+    /// Agents, sorted by name.
     fn agents(&self, after: Option<&[u8]>, limit: usize) -> Result<Page<Agent>> {
         self.list(&[keys::AGENT], after, limit)
     }
 
-    /// An admin, once a certificate was renewed.
+    /// The record of an administrator whose certificate was renewed.
     fn admin(&self, name: &Name) -> Result<Option<Admin>> {
         self.record(&keys::admin(name))
     }
 
-    /// All of them.
+    /// All administrators whose certificates were renewed.
     fn admins(&self) -> Result<Vec<Admin>> {
         self.all(&[keys::ADMIN])
     }
 
-    /// The token that this hash belongs to.
+    /// The join token with that hash.
     fn token(&self, auth_hash: &[u8; 32]) -> Result<Option<Token>> {
         self.record(&keys::token(auth_hash))
     }
 
-    /// A source.
+    /// The source with that name.
     fn source(&self, source: &SourceRef) -> Result<Option<Source>> {
         self.record(&keys::source(source))
     }
 
-    /// Sources by name.
+    /// Sources, sorted by name.
     fn sources(&self, after: Option<&[u8]>, limit: usize) -> Result<Page<Source>> {
         self.list(&[keys::SOURCE], after, limit)
     }
@@ -247,35 +248,36 @@ pub trait Queries: Read + Sized {
         self.all(&keys::sources_prefix(agent))
     }
 
-    /// A policy that was applied.
+    /// The applied policy with that name.
     fn policy(&self, name: &Name) -> Result<Option<PolicyRecord>> {
         self.record(&keys::policy(name))
     }
 
-    /// All of them by name.
+    /// All applied policies, sorted by name.
     fn policies(&self) -> Result<Vec<PolicyRecord>> {
         self.all(&[keys::POLICY])
     }
 
-    /// By which policy a source is backed up; none when by none.
+    /// A source's policy and schedule state; `None` if it has no policy.
     fn source_plan(&self, source: &SourceRef) -> Result<Option<SourcePlan>> {
         self.record(&keys::source_plan(source))
     }
 
-    /// How far all stored data was read again.
+    /// The progress of the scrub, which rereads all stored data.
     fn scrub(&self) -> Result<Scrub> {
         Ok(self.record(&[keys::SCRUB])?.unwrap_or_default())
     }
 
-    /// What people were told of.
+    /// The alerts that have been sent.
     fn told(&self) -> Result<Vec<Told>> {
         self.all(&[keys::TOLD])
     }
 
-    /// In how many milliseconds the primary store's recent growth uses up `free` bytes; see [`Room::time_to_fill`].
+    /// The milliseconds until the primary store's recent growth uses up `free` bytes; see
+    /// [`FreeSpaceHistory::time_to_fill`].
     fn room(&self, free: u64, now: UnixMillis) -> Result<Option<u64>> {
-        let room: Room = self.record(&[keys::ROOM])?.unwrap_or_default();
-        Ok(room.time_to_fill(free, now))
+        let history: Room = self.record(&[keys::ROOM])?.unwrap_or_default();
+        Ok(history.time_to_fill(free, now))
     }
 
     /// Unresolved problems with the backups of a source.
@@ -283,7 +285,7 @@ pub trait Queries: Read + Sized {
         Ok(self.record(&keys::shortfall(source))?.unwrap_or_default())
     }
 
-    /// Whether all hosts of a source were deleted.
+    /// Whether all agents of a source were deleted.
     fn is_retired(&self, source: &Source) -> Result<bool> {
         for agent in source.agents() {
             if self.agent(agent)?.is_some() {
@@ -293,20 +295,20 @@ pub trait Queries: Read + Sized {
         Ok(true)
     }
 
-    /// The newest visible snapshot of a source that satisfies `fits`.
+    /// The newest visible snapshot of a source that satisfies `predicate`.
     fn find_snapshot(
         &self,
         source: &SourceRef,
-        mut fits: impl FnMut(&Snapshot) -> bool,
+        mut predicate: impl FnMut(&Snapshot) -> bool,
     ) -> Result<Option<Snapshot>> {
-        // The newest one usually fits, so pages start small.
+        // The newest snapshot usually matches, so pages start small.
         let (mut after, mut limit) = (None, 1);
         loop {
             let page = self.snapshots_of(source, after.as_deref(), limit)?;
             let found = page
                 .items
                 .into_iter()
-                .find(|snapshot| snapshot.state == SnapshotState::Visible && fits(snapshot));
+                .find(|snapshot| snapshot.state == SnapshotState::Visible && predicate(snapshot));
             (after, limit) = (page.next, holdfast_core::limits::LIST_PAGE.min(limit * 4));
             if found.is_some() || after.is_none() {
                 return Ok(found);
@@ -314,7 +316,7 @@ pub trait Queries: Read + Sized {
         }
     }
 
-    /// A hash over all that decides which snapshots of a source stay.
+    /// A hash of all inputs to the retention decision for a source: its policy and the state of its snapshots.
     fn history_hash(&self, source: &SourceRef) -> Result<[u8; 32]> {
         let mut hasher = blake3::Hasher::new();
         if let Some(plan) = self.source_plan(source)? {
@@ -342,7 +344,7 @@ pub trait Queries: Read + Sized {
         }
     }
 
-    /// A job.
+    /// The job with that ID.
     fn job(&self, id: JobId) -> Result<Option<Job>> {
         self.record(&keys::job(id))
     }
@@ -352,7 +354,7 @@ pub trait Queries: Read + Sized {
         self.list(&[keys::JOB], after, limit)
     }
 
-    /// Jobs that are not over, of one agent or of all; oldest first within an agent.
+    /// The unfinished jobs of one agent or of all; oldest first within an agent.
     fn active_jobs(&self, agent: Option<&Name>) -> Result<Vec<Job>> {
         let prefix = agent.map_or_else(|| vec![keys::JOB_ACTIVE], keys::job_active_prefix);
         let ids: Vec<JobId> = self.all(&prefix)?;
@@ -361,17 +363,17 @@ pub trait Queries: Read + Sized {
             .collect()
     }
 
-    /// A session.
+    /// The session with that ID.
     fn session(&self, id: SessionId) -> Result<Option<Session>> {
         self.record(&keys::session(id))
     }
 
-    /// All sessions, whatever became of them.
+    /// All sessions, in any state.
     fn sessions(&self, after: Option<&[u8]>, limit: usize) -> Result<Page<Session>> {
         self.list(&[keys::SESSION], after, limit)
     }
 
-    /// Sessions that may write, oldest first.
+    /// The open sessions, oldest first.
     fn open_sessions(&self) -> Result<Vec<Session>> {
         let ids: Vec<SessionId> = self.all(&[keys::SESSION_OPEN])?;
         ids.into_iter()
@@ -379,17 +381,17 @@ pub trait Queries: Read + Sized {
             .collect()
     }
 
-    /// A snapshot.
+    /// The snapshot with that ID.
     fn snapshot(&self, id: SnapshotId) -> Result<Option<Snapshot>> {
         self.record(&keys::snapshot(id))
     }
 
-    /// Snapshots of all sources, newest first, deleted ones too.
+    /// Snapshots of all sources, including deleted ones, newest first.
     fn snapshots(&self, after: Option<&[u8]>, limit: usize) -> Result<Page<Snapshot>> {
         self.list(&[keys::SNAPSHOT], after, limit)
     }
 
-    /// Snapshots of one source, newest first, deleted ones too.
+    /// Snapshots of one source, including deleted ones, newest first.
     fn snapshots_of(&self, source: &SourceRef, after: Option<&[u8]>, limit: usize) -> Result<Page<Snapshot>> {
         let ids = self.list::<SnapshotId>(&keys::snapshot_by_source_prefix(source), after, limit)?;
         let items = ids
@@ -403,7 +405,7 @@ pub trait Queries: Read + Sized {
         })
     }
 
-    /// A page of a journal.
+    /// The journal page with that ID.
     fn journal_page(&self, id: SnapshotId) -> Result<Option<JournalPage>> {
         self.record(&keys::journal_page(id))
     }
@@ -413,7 +415,7 @@ pub trait Queries: Read + Sized {
         self.list(&[keys::JOURNAL_PAGE], after, limit)
     }
 
-    /// Root objects of snapshots and pages that were forgotten, until they are gone from the store.
+    /// The root objects of removed snapshots and pages that have yet to be deleted from the store.
     fn roots_gone(&self) -> Result<Vec<(VaultId, SnapshotId)>> {
         self.all(&[keys::ROOT_GONE])
     }
@@ -433,7 +435,7 @@ pub trait Queries: Read + Sized {
         self.all(&keys::journal_closed_prefix(source))
     }
 
-    /// Files of a source's journal by name.
+    /// Files of a source's journal, sorted by name.
     fn journal_files(
         &self,
         source: &SourceRef,
@@ -457,7 +459,7 @@ pub trait Queries: Read + Sized {
         Ok(self.get(&keys::pack_place(id))?.is_some())
     }
 
-    /// Index of the entry that deleted the pack for ever; none when it never was.
+    /// Index of the entry that permanently deleted the pack; `None` if it was never deleted.
     fn pack_deleted_at(&self, id: PackId) -> Result<Option<u64>> {
         self.record(&keys::pack_deleted(id))
     }
@@ -513,7 +515,7 @@ pub trait Queries: Read + Sized {
     /// Packs that a session registered, oldest first.
     fn packs_of_session(&self, session: &Session) -> Result<Vec<Pack>> {
         let mut found = Vec::new();
-        // Nothing of a session is older than its fence.
+        // A session registers no packs before the entry that opened it.
         let mut after = Some(keys::pack(session.vault, session.fence, 0));
         while let Some(from) = after {
             let page = self.packs_of(session.vault, Some(&from), 1000)?;
@@ -527,17 +529,17 @@ pub trait Queries: Read + Sized {
         Ok(found)
     }
 
-    /// The members of the cluster; none on a single controller.
+    /// The members of the cluster; `None` on a single controller.
     fn roster(&self) -> Result<Option<Roster>> {
         self.record(&[keys::ROSTER])
     }
 
-    /// Controllers that wait to be added.
+    /// Controllers that are waiting to be added.
     fn applicants(&self) -> Result<Applicants> {
         Ok(self.record(&[keys::APPLICANTS])?.unwrap_or_default())
     }
 
-    /// A committed root that too few stores have yet.
+    /// A committed root object that is not yet in enough stores.
     fn pending_root(&self, id: SnapshotId) -> Result<Option<PendingRoot>> {
         self.record(&keys::pending_root(id))
     }
@@ -547,22 +549,22 @@ pub trait Queries: Read + Sized {
         self.all(&[keys::STORE])
     }
 
-    /// Since when nothing is deleted automatically.
+    /// When automatic deletion was paused, if it is.
     fn retention_paused_at(&self) -> Result<Option<UnixMillis>> {
         self.record(&[keys::RETENTION_PAUSE])
     }
 
-    /// The stores that hold copies.
+    /// The secondary stores.
     fn replicas(&self) -> Result<Vec<ReplicaRecord>> {
         self.all(&[keys::REPLICA])
     }
 
-    /// Sources that were acknowledged without a site that has not caught up since.
+    /// The sources with acknowledged data that a required site still lacks.
     fn degraded(&self) -> Result<Vec<Degraded>> {
         self.all(&[keys::DEGRADED])
     }
 
-    /// When a snapshot or page was forgotten for good, if there were stores with copies then.
+    /// When a snapshot or page was permanently removed. Recorded only if secondary stores existed at that time.
     fn root_forgotten_at(&self, id: SnapshotId) -> Result<Option<UnixMillis>> {
         self.record(&keys::root_forgotten(id))
     }

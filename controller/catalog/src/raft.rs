@@ -1,7 +1,7 @@
-//! Raft through openraft: the log, the state machine, and the node that others propose to.
+//! Raft consensus based on openraft: the log, the state machine, and the node that accepts proposals.
 //!
-//! Elections and the transport between members are in `cluster`. Log and vote are durable before
-//! they are acknowledged, snapshots are files of one applied index, `apply` is a pure function.
+//! Elections and the transport between members are in `cluster`. The log and the vote are durable before they are
+//! acknowledged. A snapshot is a file that holds the state at one applied index. `apply` is a pure function.
 
 pub mod catalog;
 pub mod frame;

@@ -59,7 +59,10 @@ pub struct NewJob {
 
 /// A change to a plan or a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "fields are documented at the records that they fill")]
+#[allow(
+    missing_docs,
+    reason = "the fields are documented in the corresponding records"
+)]
 pub enum RecoveryChange {
     /// Creates or replaces a plan. Runs in progress keep their copy.
     Put { name: Name, document: String },
@@ -67,9 +70,9 @@ pub enum RecoveryChange {
     Delete { name: Name },
     /// Starts a run.
     Start(Box<Run>),
-    /// Records a person's decision. The person counts as the actor of the entry.
+    /// Records a person's decision. That person is the actor of the entry.
     Decide { run: RunId, decision: Decision },
-    /// Replaces a run that still has the same revision, and in the same entry creates and cancels its jobs.
+    /// Replaces a run if its revision is unchanged, and creates and cancels its jobs in the same entry.
     Update {
         run: Box<Run>,
         create: Vec<NewJob>,

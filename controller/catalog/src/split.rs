@@ -1,6 +1,6 @@
-//! The state after a forced failover: former members may hold backups that this catalog does not know.
+//! The state after a forced failover, in which former members may hold backups that are missing from this catalog.
 //!
-//! While the record exists nothing is deleted, because those backups share data with the known ones.
+//! Nothing is deleted while the `Split` record exists, because those backups share data with the known ones.
 
 use crate::{
     error::{Error, Result},
@@ -11,14 +11,14 @@ use crate::{
 use holdfast_core::{ErrorKind, Name, PackId, StoreId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// A forced failover leaves this many sequence numbers of each source to the former members. Their snapshots then never
-/// collide with those of the new generation, and sort before them.
+/// A forced failover reserves this many sequence numbers of each source for the former members. Their snapshots then
+/// never collide with those of the new generation, and sort before them.
 pub const SEQUENCE_GAP: u64 = 1_000_000;
-/// The last generation. All gaps together must fit into the range of one journal generation.
+/// The highest generation. All gaps together must fit into the range of one journal generation.
 pub const GENERATION_MAX: u64 = 500;
 /// A member starts only generations that equal its node ID modulo this, so that two survivors do not start the same one.
 const GENERATION_STRIDE: u64 = 16;
-/// Counters that must order generations first have the generation above this bit.
+/// Counters that must sort by generation first store the generation above this many bits.
 const COUNTER_BITS: u32 = 40;
 
 /// The former members that are neither imported nor declared lost.
@@ -26,7 +26,7 @@ const COUNTER_BITS: u32 = 40;
 pub struct Split {
     /// When the last failover was forced.
     pub forced_at: UnixMillis,
-    /// Never empty.
+    /// The unresolved former members; never empty.
     pub former: Vec<FormerMember>,
     /// The stores that were imported so far.
     pub imported: Vec<StoreId>,
@@ -49,21 +49,21 @@ pub struct FormerMember {
 pub enum SplitChange {
     /// Makes that node the only member of a new generation.
     Force { id: u64, generation: u64 },
-    /// Allows deleted packs to be registered again, because what replaced them may be lost.
+    /// Allows deleted packs to be registered again, because the packs that replaced them may be lost.
     LiftTombstones { packs: Vec<PackId> },
     /// A former member's store was imported.
     Imported { name: Name, store: StoreId },
-    /// Whatever only this former member has is given up.
+    /// Declares a former member lost, and gives up the data that only it has.
     Lost { name: Name },
     /// Makes a former member unresolved again, so that its store can be imported.
     Reopen { name: Name, store: StoreId },
 }
 
 impl Split {
-    /// None unless a forced failover has unresolved former members.
+    /// Reads the record. Returns `None` unless a forced failover has unresolved former members.
     ///
     /// # Errors
-    /// When the catalog cannot be read.
+    /// If the catalog cannot be read.
     pub fn read(view: &impl Read) -> Result<Option<Self>> {
         view.record(&[keys::SPLIT])
     }
@@ -88,7 +88,7 @@ impl Split {
         names.join(",")
     }
 
-    /// What ends the pause.
+    /// Returns advice on how to end the pause.
     pub fn remedy(&self) -> String {
         format!(
             "import each former member with `holdfastctl site failback --import NAME=STORE --kit FILE`, or, if their disks \
@@ -103,12 +103,12 @@ pub fn generation(view: &impl Read) -> Result<u64> {
     Ok(view.meta()?.map_or(1, |meta| meta.generation))
 }
 
-/// The first generation from `lowest` on that this node may start.
+/// The first generation at or after `lowest` that this node may start.
 pub fn generation_for(node: u64, lowest: u64) -> u64 {
     lowest.saturating_add(node.wrapping_sub(lowest) % GENERATION_STRIDE)
 }
 
-/// The snapshot and group run numbers up to this one are left to earlier generations.
+/// The highest snapshot or group run number that is reserved for earlier generations.
 pub(crate) fn numbers_skipped(view: &impl Read) -> Result<u64> {
     Ok(generation(view)?.saturating_sub(1) * SEQUENCE_GAP)
 }
@@ -118,7 +118,7 @@ pub fn first_counter(generation: u64) -> u64 {
     generation.saturating_sub(1) << COUNTER_BITS
 }
 
-/// The generation of such a value.
+/// The generation of a directory version or an owner stamp.
 pub fn generation_of(counter: u64) -> u64 {
     (counter >> COUNTER_BITS) + 1
 }

@@ -1,9 +1,10 @@
-//! The catalog on disk: sled, one atomic batch per applied batch of entries.
+//! The on-disk catalog, stored in sled. Each batch of applied entries is written atomically.
 //!
-//! sled's `flush` is not durable and a damaged file may panic. So nothing is believed: the state
-//! carries the sum of its records' hashes, checked at open; what does not agree is set aside and
-//! rebuilt from the Raft snapshot and log, which are durable. Values over 4 KiB would go to files
-//! that sled never syncs, so longer ones are split.
+//! sled's `flush` is not durable, and sled may panic on a damaged file. The stored state therefore includes the sum of
+//! the records' hashes, which is verified on open. A catalog that fails the check is moved aside and rebuilt from the
+//! Raft snapshot and log, which are durable.
+//!
+//! sled would write values over 4 KiB to separate files that it never syncs, so longer values are split into parts.
 
 use crate::{
     database::open_unlocked,
@@ -19,21 +20,21 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Key of what was applied. Keys of records begin at 0x10.
+/// The key of the `Applied` state. Keys of records begin at 0x10.
 const STATE_KEY: &[u8] = &[0];
-/// First byte of the keys of split values' parts.
+/// First byte of the keys that hold the parts of split values.
 const PART: u8 = 1;
-/// First byte of keys that are records.
+/// Lowest first byte of a record's key.
 const FIRST_RECORD: u8 = 0x10;
-/// A value that is stored here / in so many parts.
+/// Marker bytes of a stored value: the data follows inline, or the number of its parts follows.
 const INLINE: u8 = 0;
 const SPLIT: u8 = 1;
-/// Longest piece of a value: the limit less the marker byte.
+/// Maximum size of one part: sled's limit minus the marker byte.
 const PIECE: usize = limits::SLED_VALUE_MAX - 1;
-/// Rows of one batch while a snapshot is installed.
+/// Number of rows per batch while a snapshot is installed or dumped.
 const INSTALL_BATCH: usize = 1000;
 
-/// Up to where the catalog is, and what it should hash to.
+/// The position of the catalog in the Raft log, and its expected hash.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     /// The last entry applied.
@@ -54,7 +55,7 @@ impl Applied {
 
 struct Inner {
     applied: Applied,
-    // While a dump runs: what records were before they changed, for those not dumped yet.
+    // Set during a dump: the original values of changed records that have not been dumped yet.
     before_images: Option<MemoryImages>,
 }
 
@@ -68,26 +69,26 @@ struct MemoryImages {
 pub struct CatalogStore {
     tree: sled::Tree,
     db: sled::Db,
-    // Held for one batch or one page of rows, never across an await: it keeps the parts of a
-    // split value and the applied state together.
+    // Keeps the parts of split values consistent with the applied state. Held for one batch or one page of rows, never
+    // across an await.
     inner: RwLock<Inner>,
 }
 
 impl CatalogStore {
-    /// Opens the catalog in `dir`, or makes an empty one.
+    /// Opens the catalog in `dir`, or creates an empty one.
     ///
     /// # Errors
-    /// `Corrupt` when what is there does not agree with its hash or sled cannot read it.
+    /// `Corrupt` if the records do not match their hash or sled cannot read them.
     pub fn open(dir: &Path) -> Result<Self> {
         remove_half_written_snapshots(dir)?;
-        // sled panics on some damage.
+        // sled panics on some kinds of damage.
         catch_unwind(AssertUnwindSafe(|| Self::open_checked(dir)))
             .unwrap_or_else(|_| Err(damaged(dir, "the database library panicked while opening it")))
     }
 
     fn open_checked(dir: &Path) -> Result<Self> {
         let db = open_unlocked(dir).map_err(|e| match e {
-            // Another process or a full disk: the data may be well.
+            // The cause may be another process or a full disk, so the data may be intact.
             sled::Error::Io(e) if e.kind() != std::io::ErrorKind::UnexpectedEof => {
                 Error::io("open the catalog in", dir, e)
             }
@@ -108,18 +109,18 @@ impl CatalogStore {
                 before_images: None,
             }),
         };
-        let found = store.compute_hash()?.to_bytes();
-        let stated = store.inner.read().applied.hash;
-        if found != stated {
+        let computed = store.compute_hash()?.to_bytes();
+        let expected = store.inner.read().applied.hash;
+        if computed != expected {
             return Err(damaged(dir, "its records do not match its hash"));
         }
         Ok(store)
     }
 
-    /// Opens the catalog; a damaged one is renamed to `<dir>.damaged` first and an empty one made.
+    /// Opens the catalog. A damaged one is renamed to `<dir>.damaged` and replaced by an empty one.
     ///
     /// # Errors
-    /// When not even that works, or the disk refuses.
+    /// If the empty catalog cannot be opened either, or on an I/O error.
     pub fn open_or_set_aside(dir: &Path) -> Result<Self> {
         match Self::open(dir) {
             Err(Error::Corrupt { what, why }) => {
@@ -135,7 +136,7 @@ impl CatalogStore {
         }
     }
 
-    /// Up to where this catalog is.
+    /// Returns the applied state.
     #[must_use]
     pub fn applied(&self) -> Applied {
         self.inner.read().applied.clone()
@@ -147,7 +148,7 @@ impl CatalogStore {
         self.inner.read().applied.index()
     }
 
-    /// Index and catalog hash of one moment.
+    /// Returns the applied index and the catalog hash, read atomically.
     #[must_use]
     pub fn index_and_hash(&self) -> (u64, CatalogHash) {
         let inner = self.inner.read();
@@ -157,16 +158,16 @@ impl CatalogStore {
         )
     }
 
-    /// Bytes on disk.
+    /// Returns the size on disk in bytes.
     #[must_use]
     pub fn size_on_disk(&self) -> u64 {
         self.db.size_on_disk().unwrap_or(0)
     }
 
-    /// Writes changes and the state after them, atomically.
+    /// Atomically writes changes and the resulting applied state.
     ///
     /// # Errors
-    /// When sled fails; the caller must not go on with this store.
+    /// If sled fails. The caller must then stop using this store.
     pub fn write(&self, changes: BTreeMap<Vec<u8>, Option<Vec<u8>>>, applied: Applied) -> Result<()> {
         let mut inner = self.inner.write();
         let mut batch = sled::Batch::default();
@@ -186,11 +187,11 @@ impl CatalogStore {
         Ok(())
     }
 
-    /// Replaces everything by what `rows` gives. A crash meanwhile leaves a catalog that `open` calls damaged
-    /// or empty; the snapshot that the rows come from is durable, so it is installed again.
+    /// Replaces all records with `rows`. After a crash in between, `open` finds a damaged or empty catalog. The
+    /// snapshot that supplies the rows is durable, so it is then installed again.
     ///
     /// # Errors
-    /// When rows cannot be read, or do not add up to `applied.hash`.
+    /// If the rows cannot be read, or do not match `applied.hash`.
     pub fn replace(&self, rows: impl Iterator<Item = Result<Row>>, applied: Applied) -> Result<()> {
         let mut inner = self.inner.write();
         inner.before_images = None;
@@ -223,11 +224,11 @@ impl CatalogStore {
         Ok(())
     }
 
-    /// Calls `each` with every record as of one applied index, which is returned, while writes go on.
-    /// One dump at a time.
+    /// Calls `each` once without a row, and then for every record as of one applied index, while writes continue. Only
+    /// one dump may run at a time.
     ///
     /// # Errors
-    /// When reading fails, `each` fails, or a snapshot was installed meanwhile.
+    /// If reading fails, `each` fails, or a snapshot is installed during the dump.
     pub fn dump(&self, mut each: impl FnMut(&Applied, Option<&Row>) -> Result<()>) -> Result<()> {
         let applied = {
             let mut inner = self.inner.write();
@@ -256,7 +257,7 @@ impl CatalogStore {
                 };
                 let (rows, last) = self.rows_before(images, after.as_deref())?;
                 if let Some(last) = &last {
-                    // What is dumped needs no image any more.
+                    // Rows that have been dumped no longer need their before-images.
                     images.images = images.images.split_off(last);
                     images.images.remove(last);
                     images.cursor.clone_from(last);
@@ -273,7 +274,7 @@ impl CatalogStore {
         }
     }
 
-    /// The next rows as they were when the dump began, and the key up to which that is; none at the end.
+    /// Returns the next rows as they were when the dump began, and the last key that they cover (`None` at the end).
     fn rows_before(
         &self,
         images: &MemoryImages,
@@ -370,12 +371,12 @@ impl CatalogStore {
 
 impl Read for CatalogStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let _together = self.inner.read();
+        let _guard = self.inner.read();
         self.read_value(key)
     }
 
     fn page(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> Result<Vec<Row>> {
-        let _together = self.inner.read();
+        let _guard = self.inner.read();
         self.rows_after(prefix, after, limit)
     }
 }
@@ -413,14 +414,14 @@ fn part_count(stored: &[u8]) -> Option<u16> {
 fn part_key(key: &[u8], part: u16) -> Vec<u8> {
     let mut full = Vec::with_capacity(key.len() + 5);
     full.push(PART);
-    // The length keeps the parts of a key apart from those of a longer one.
+    // The length distinguishes the parts of a key from those of a longer key.
     full.extend_from_slice(&u16::try_from(key.len()).unwrap_or(u16::MAX).to_be_bytes());
     full.extend_from_slice(key);
     full.extend_from_slice(&part.to_be_bytes());
     full
 }
 
-/// A crash while sled writes its own snapshot leaves a file that would make it fail to open.
+/// Removes the file that a crash leaves while sled writes its own snapshot. It would prevent sled from opening.
 fn remove_half_written_snapshots(dir: &Path) -> Result<()> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -455,10 +456,10 @@ fn sled_error(error: sled::Error) -> Error {
     )
 }
 
-/// Position of an entry.
+/// The ID of a log entry.
 pub type LogId = openraft::LogId<u64>;
 
-/// Members, and the entry that said so.
+/// The cluster's membership, and the ID of the entry that set it.
 pub type Membership = openraft::StoredMembership<u64, openraft::BasicNode>;
 
 #[cfg(test)]
@@ -511,7 +512,7 @@ mod tests {
         let value: serde_bytes::ByteBuf = store.record(&[FIRST_RECORD, 1]).unwrap().unwrap();
         assert_eq!(value.into_vec(), long);
         put(&store, &[(1, None), (2, None)]);
-        assert_eq!(store.tree.len(), 1, "only the state is left");
+        assert_eq!(store.tree.len(), 1, "only the applied state remains");
         assert_eq!(store.index_and_hash().1, CatalogHash::default());
     }
 
@@ -534,7 +535,7 @@ mod tests {
     fn a_dump_is_of_one_moment_while_writes_go_on() {
         let dir = tempfile::tempdir().unwrap();
         let store = CatalogStore::open(dir.path()).unwrap();
-        // More than one page, so that writes fall before and behind the cursor.
+        // Write more than one page, so that later writes fall on both sides of the cursor.
         for n in 0..12_u8 {
             let mut txn = Txn::new(&store);
             for m in 0..250_u8 {

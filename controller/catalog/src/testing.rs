@@ -21,12 +21,13 @@ use holdfast_core::{
 
 pub const VAULT: VaultId = VaultId([1; 16]);
 
+/// An in-memory catalog to which tests apply commands.
 pub struct World {
     pub kv: MemoryKv,
     pub hash: CatalogHash,
     pub index: u64,
     pub time: u64,
-    /// Of the next entry.
+    /// The `Proposal::elapsed` of the next entry.
     pub elapsed: u64,
     pub replication: crate::model::Replication,
 }
@@ -90,9 +91,12 @@ impl World {
         let (changes, hash) = txn.finish(self.hash).unwrap();
         self.kv.write(changes);
         self.hash = hash;
-        let mut anew = CatalogHash::default();
-        self.kv.0.iter().for_each(|(key, value)| anew.add(key, value));
-        assert_eq!(anew, hash, "the running hash is the hash of what is there");
+        let mut recomputed = CatalogHash::default();
+        self.kv
+            .0
+            .iter()
+            .for_each(|(key, value)| recomputed.add(key, value));
+        assert_eq!(recomputed, hash, "the incremental hash matches the records");
         reply
     }
 
@@ -100,6 +104,7 @@ impl World {
         self.propose(Actor::System, None, command)
     }
 
+    /// Applies a command as the system actor, and panics if it is refused.
     #[track_caller]
     pub fn ok(&mut self, command: Command) -> Reply {
         match self.system(command) {
@@ -108,6 +113,7 @@ impl World {
         }
     }
 
+    /// Asserts that a command is refused with `kind` and changes nothing.
     #[track_caller]
     pub fn refused(&mut self, kind: ErrorKind, command: Command) {
         let before = self.without_clock();
@@ -129,6 +135,7 @@ impl World {
         rows
     }
 
+    /// Joins agent `web1` with a new token, and returns its incarnation.
     pub fn join(&mut self, token: u8, replace: bool) -> u32 {
         let auth_hash = [token; 32];
         self.ok(Command::CreateToken {
@@ -149,7 +156,7 @@ impl World {
         }
     }
 
-    /// A running backup job's open session: its id, fence and job.
+    /// Starts a backup job and opens its session. Returns the session ID, the fence and the job ID.
     pub fn session(&mut self, n: u8) -> (SessionId, u64, JobId) {
         let job = JobId([n; 16]);
         self.ok(create_job(n));
@@ -160,6 +167,7 @@ impl World {
         }
     }
 
+    /// Runs a complete backup whose IDs are derived from `n`.
     pub fn commit(&mut self, n: u8) -> SnapshotId {
         let (session, fence, job) = self.session(n);
         self.ok(register(session, fence, n));

@@ -1,5 +1,8 @@
-//! Catalog time. It does not go back, so that nothing is younger than what came before it; unless it had leapt ahead: then a
-//! controller ran with a wrong clock for a while, and everything would be dated wrong for good.
+//! Maintains catalog time.
+//!
+//! Catalog time normally never goes backwards, so that no record is dated before an earlier one. The exception is a
+//! forward leap that turns out to come from a wrong clock on a controller. It is undone, because all later dates would
+//! otherwise be permanently wrong.
 
 use crate::{
     error::Result,
@@ -11,19 +14,20 @@ use crate::{
 use holdfast_core::UnixMillis;
 
 const DAY: u64 = 24 * 3600 * 1000;
-/// A time so far ahead of the last entry comes from a wrong clock, or all controllers were off.
+/// A forward jump larger than this is recorded as a leap: either the clock is wrong, or all controllers were down.
 const LEAP_MIN: u64 = DAY;
-/// After so long it was no wrong clock.
+/// After this time, a leap is assumed to be correct and can no longer be undone.
 const LEAP_KEPT: u64 = 30 * DAY;
-/// A clock that is behind by less is only slow.
+/// A clock must be behind by more than this to undo a leap. A smaller difference is only a slow clock.
 const BACK_MIN: u64 = DAY;
 
-/// Whether a time is from before a leap that was wrong: between where it began and where it led.
+/// Whether `time` shows that the recorded leap was wrong: it is not before the start of the leap, but well before the
+/// catalog time `last`.
 pub(crate) fn undoes(leap: Option<ClockLeap>, last: UnixMillis, time: UnixMillis) -> bool {
     leap.is_some_and(|leap| time >= leap.from && time.saturating_add(BACK_MIN) < last)
 }
 
-/// Counts on by what the leader says has passed since its last entry.
+/// Adds `elapsed`, the time that the leader measured since its last entry, to the counted time.
 pub(super) fn count<R: Read>(txn: &mut Txn<'_, R>, elapsed: u64) -> Result<()> {
     if elapsed == 0 {
         return Ok(());
@@ -32,7 +36,8 @@ pub(super) fn count<R: Read>(txn: &mut Txn<'_, R>, elapsed: u64) -> Result<()> {
     txn.put(vec![keys::COUNTED], &counted)
 }
 
-/// The time of an entry that was proposed at `time`, when the leader's boot clock had gone on by `elapsed` since its last one.
+/// Updates and returns the catalog time for an entry proposed at `time`. `elapsed` is the time on the leader's boot
+/// clock since its last entry.
 pub(super) fn advance<R: Read>(txn: &mut Txn<'_, R>, time: UnixMillis, elapsed: u64) -> Result<UnixMillis> {
     let (last, leap) = (txn.catalog_time()?, txn.clock_leap()?);
     let now = if undoes(leap, last, time) {

@@ -1,4 +1,4 @@
-//! Hosts that are gone for good: their backups stay, everything else of them ends.
+//! Deletes the agents of decommissioned hosts. Their backups are retained, and their identities and sessions end.
 
 use super::{Context, Outcome, identity, refuse, snapshots};
 use crate::{
@@ -10,7 +10,8 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
 
-/// Refused while a job, a spool or another host's source still counts on it.
+/// Deletes an agent. Refused while it has an unfinished job, may hold spooled WAL, or is a member of another host's
+/// source.
 pub(super) fn delete<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
@@ -37,8 +38,8 @@ pub(super) fn delete<R: Read>(
         let page = cx.txn.sources(after.as_deref(), limits::LIST_PAGE)?;
         for source in &page.items {
             let source_name = &source.source;
-            let mut tails = source.journal.iter().flat_map(|journal| &journal.tails);
-            if tails.any(|tail| tail.agent == *name) {
+            let mut spool_records = source.journal.iter().flat_map(|journal| &journal.tails);
+            if spool_records.any(|record| record.agent == *name) {
                 return refuse(
                     ErrorKind::Conflict,
                     format!(
@@ -68,6 +69,7 @@ pub(super) fn delete<R: Read>(
     keep(cx, name, keep_until)
 }
 
+/// Records until when the deleted agent's backups are retained; 0 means forever.
 fn keep<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, until: UnixMillis) -> Outcome {
     if until != 0 && until <= cx.now {
         return refuse(
@@ -80,7 +82,8 @@ fn keep<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, until: UnixMillis) ->
     Ok(Reply::Done)
 }
 
-/// The agent that a source is named after. A deleted one counts while another member still serves the source.
+/// Returns the agent that a source is named after. A deleted agent is returned while another member still serves the
+/// source.
 pub(super) fn owner_of<R: Read>(cx: &Context<'_, '_, R>, name: &SourceRef) -> Outcome<Option<Agent>> {
     Ok(match (cx.txn.agent(&name.agent)?, cx.txn.source(name)?) {
         (None, Some(source)) if !cx.txn.is_retired(&source)? => cx.txn.deleted_agent(&name.agent)?,
@@ -90,14 +93,17 @@ pub(super) fn owner_of<R: Read>(cx: &Context<'_, '_, R>, name: &SourceRef) -> Ou
 
 /// Restarts the retention period of a deleted host when its source loses the last member. The original period may have expired already.
 pub(super) fn restart_retirement<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<()> {
-    if let Some(kept) = cx.txn.retirement(&source.source)? {
-        let until = cx.now.saturating_add(kept.until.saturating_sub(kept.at.date));
+    if let Some(retirement) = cx.txn.retirement(&source.source)? {
+        let until = cx
+            .now
+            .saturating_add(retirement.until.saturating_sub(retirement.at.date));
         keep(cx, &source.source.agent, until)?;
     }
     Ok(())
 }
 
-/// Who had a name that no agent has now; the next host of that name goes on with its vault and its count of incarnations.
+/// Returns the deleted agent that last had `name`, which no current agent has. The next host with that name continues
+/// its vault and its incarnation count.
 pub(super) fn before<R: Read>(
     cx: &Context<'_, '_, R>,
     name: &Name,
@@ -106,13 +112,13 @@ pub(super) fn before<R: Read>(
 ) -> Outcome<Option<Agent>> {
     match cx.txn.deleted_agent(name)? {
         Some(deleted) if deleted.vault != vault => {
-            let known = cx.txn.vault(deleted.vault)?.map(|vault| vault.name);
-            let known = known.map_or_else(|| deleted.vault.to_string(), |name| name.to_string());
+            let vault_name = cx.txn.vault(deleted.vault)?.map(|vault| vault.name);
+            let vault_name = vault_name.map_or_else(|| deleted.vault.to_string(), |name| name.to_string());
             refuse(
                 ErrorKind::Conflict,
                 format!(
-                    "a deleted agent named {name} has backups in vault {known}; choose another name, or run: \
-                     holdfastctl token create {name} --vault {known}"
+                    "a deleted agent named {name} has backups in vault {vault_name}; choose another name, or run: \
+                     holdfastctl token create {name} --vault {vault_name}"
                 ),
             )
         }

@@ -14,7 +14,7 @@ use crate::{
 use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_policy::STANDARD;
 
-/// Most groups of a cluster. They are read together.
+/// Maximum number of groups in a cluster, because all of them are read at once.
 const GROUPS_MAX: usize = 1000;
 
 pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &GroupChange) -> Outcome {
@@ -158,7 +158,7 @@ fn leave<R: Read>(cx: &mut Context<'_, '_, R>, member: &SourceRef) -> Outcome<()
 /// Whether a source has no policy of its own, and so takes that of its group.
 pub fn inherits_policy(view: &impl Queries, name: &SourceRef) -> crate::error::Result<bool> {
     let document = view.source(name)?.map(|source| source.document);
-    // Untyped, so that every version reads the same.
+    // Parse without a schema, so that every version gets the same result.
     let document: serde_json::Value = serde_json::from_str(&document.unwrap_or_default()).unwrap_or_default();
     Ok(document["policy"] == "none" || view.source_plan(name)?.is_none())
 }

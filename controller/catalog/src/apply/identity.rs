@@ -1,4 +1,4 @@
-//! The cluster, its vaults and stores, tokens and agents.
+//! The commands that initialise the cluster and register its addresses, vaults, stores, join tokens and agents.
 
 use super::{Context, Outcome, deleted_agents, members::roster, refuse, sessions};
 use crate::{
@@ -10,13 +10,13 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, StoreId, VaultId, limits};
 
-/// Most addresses of controllers that hosts are told.
+/// Maximum number of controller addresses advertised to hosts.
 const ADDRESSES_MAX: usize = 8;
-/// Longest of them: a DNS name and a port.
+/// Maximum length of an address: a DNS name and a port.
 const ADDRESS_LEN_MAX: usize = 262;
-/// Most key objects of one vault: each rotation adds one.
+/// Maximum number of key objects per vault. Each rotation adds one.
 const KEY_OBJECTS_MAX: u32 = 1024;
-/// Most paths that an agent may announce.
+/// Maximum number of allowed paths that an agent may announce.
 const ALLOW_MAX: usize = 256;
 
 pub(super) struct NewToken<'a> {
@@ -40,13 +40,13 @@ pub(super) struct Hello<'a> {
 }
 
 pub(super) fn init<R: Read>(cx: &mut Context<'_, '_, R>, meta: &Meta) -> Outcome {
-    if let Some(there) = cx.txn.meta()? {
-        return if there.cluster == meta.cluster {
+    if let Some(existing) = cx.txn.meta()? {
+        return if existing.cluster == meta.cluster {
             Ok(Reply::Done)
         } else {
             refuse(
                 ErrorKind::Conflict,
-                format!("this node already belongs to cluster {}", there.cluster),
+                format!("this node already belongs to cluster {}", existing.cluster),
             )
         };
     }
@@ -99,7 +99,7 @@ pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, r
                 ),
             );
         }
-        // The newest is where the controller most likely is.
+        // Put the newest address first, because the controller is most likely to be there.
         meta.addresses.insert(0, address.to_owned());
     }
     if changed {
@@ -177,8 +177,8 @@ pub(super) fn put_vault<R: Read>(
 }
 
 pub(super) fn create_token<R: Read>(cx: &mut Context<'_, '_, R>, new: NewToken<'_>) -> Outcome {
-    let longest = u64::try_from(limits::TOKEN_TTL_MAX.as_millis()).unwrap_or(u64::MAX);
-    if new.ttl_ms == 0 || new.ttl_ms > longest {
+    let max_ttl_ms = u64::try_from(limits::TOKEN_TTL_MAX.as_millis()).unwrap_or(u64::MAX);
+    if new.ttl_ms == 0 || new.ttl_ms > max_ttl_ms {
         return refuse(
             ErrorKind::Invalid,
             "--ttl must be greater than zero and at most 7 days",
@@ -216,7 +216,8 @@ pub(super) fn create_token<R: Read>(cx: &mut Context<'_, '_, R>, new: NewToken<'
     Ok(Reply::Token { expires_at })
 }
 
-/// Whether an agent of this name may join: a new name, or one that is meant to be replaced.
+/// Checks that an agent may join under `name`: either the name is unused, or `replace` is set. Returns the previous
+/// agent with that name, if any.
 fn check_name<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
@@ -251,7 +252,7 @@ pub(super) fn use_token<R: Read>(
     version: &str,
     controller: Option<&Peer>,
 ) -> Outcome {
-    // One text for all that is wrong with a token: a stranger learns nothing from it.
+    // Use one message for every token error, so that an unauthenticated caller learns nothing from it.
     let not_valid = super::TOKEN_NOT_VALID;
     let Some(mut token) = cx.txn.token(auth_hash)? else {
         return refuse(ErrorKind::Unauthenticated, not_valid);
@@ -268,12 +269,12 @@ pub(super) fn use_token<R: Read>(
         }
         (TokenRole::Agent, None) => return refuse(ErrorKind::Invalid, "the token does not specify a vault"),
         (TokenRole::Agent, Some(vault)) => {
-            let before = check_name(cx, name, vault, token.replace)?;
-            if before.is_some() {
-                // The old host may still run: what it holds open ends here.
+            let previous = check_name(cx, name, vault, token.replace)?;
+            if previous.is_some() {
+                // The old host may still be running, so end its open sessions.
                 end_sessions_of(cx, name, "the host was replaced")?;
             }
-            let incarnation = before.map_or(1, |agent| agent.incarnation + 1);
+            let incarnation = previous.map_or(1, |agent| agent.incarnation + 1);
             let agent = Agent {
                 name: name.clone(),
                 vault,

@@ -1,4 +1,4 @@
-//! Jobs: one winner per attempt, and an end for every job.
+//! The job state machine. Each attempt of a job can be started only once, and every job reaches a final state.
 
 mod cluster_restores;
 pub(super) mod clusters;
@@ -17,22 +17,24 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
 
-/// Attempts that a backup gets by itself when something interrupts it: with the pauses between them, over an hour in which an agent
-/// is connected. While it is not, none is used up.
+/// Maximum number of attempts of a backup that keeps being interrupted. With the delays between them, they span more
+/// than an hour while the agent is connected. No attempt is used while it is disconnected.
 const ATTEMPTS_MAX: u32 = 12;
-/// The first interruption costs no pause, since most are over once an agent is heard again; later ones cost this, doubled each time.
+/// Initial retry delay, doubled after each attempt. The first retry has no delay, because most interruptions are over
+/// when the agent reconnects.
 const PAUSE_MILLIS: u64 = 5_000;
-/// Longest pause before the next attempt.
+/// Maximum delay before the next attempt.
 const PAUSE_MAX_MILLIS: u64 = 15 * 60_000;
-/// Longest error text kept with a job, in characters.
+/// Maximum length of the error stored with a job, in characters.
 const ERROR_MAX: usize = 2000;
-/// Most findings kept with a check: more than there are things to find, and a bound on the job's record.
+/// Maximum number of findings stored with a job. It exceeds what a check can find, and bounds the job's record.
 const FINDINGS_MAX: usize = 16;
-/// The most steps that one preflight examines.
+/// Maximum number of steps that one preflight examines.
 const PREFLIGHT_STEPS_MAX: usize = 1024;
-/// Most paths of one restore.
+/// Maximum number of paths in one restore.
 const RESTORE_PATHS_MAX: usize = 1000;
-/// Longest path of one, or pattern, in bytes: PATH_MAX. The agent holds patterns against every name that it meets.
+/// Maximum length of a restore path or pattern in bytes, equal to `PATH_MAX`. The agent matches the patterns against
+/// every name.
 const RESTORE_PATH_MAX: usize = 4096;
 
 pub(super) fn create<R: Read>(
@@ -60,9 +62,9 @@ pub(super) fn create<R: Read>(
                     policies::of_job(job).is_some()
                         || (source.is_followed() && job.requested_by == Actor::System.to_string())
                 };
-                let planned = cx.txn.job(job)?.filter(is_automatic);
-                if let Some(planned) = planned {
-                    return ask_for(cx, planned);
+                let scheduled = cx.txn.job(job)?.filter(is_automatic);
+                if let Some(scheduled) = scheduled {
+                    return ask_for(cx, scheduled);
                 }
                 return refuse(
                     ErrorKind::Conflict,
@@ -160,22 +162,22 @@ pub(super) fn create<R: Read>(
     save(cx, job)
 }
 
-/// Somebody asks for a backup while a planned one is not over. One that has not begun is what he wants; what runs may have read files
-/// before he changed them.
-fn ask_for<R: Read>(cx: &mut Context<'_, '_, R>, mut planned: Job) -> Outcome {
-    let is_begun = planned.state == JobState::Running;
-    if is_begun || !cx.proposal.actor.is_client() {
+/// Handles a manual backup request while a scheduled backup is unfinished. If that job has not started, the requester
+/// takes it over. A running job is refused, because it may have read files before the requester changed them.
+fn ask_for<R: Read>(cx: &mut Context<'_, '_, R>, mut scheduled: Job) -> Outcome {
+    let is_running = scheduled.state == JobState::Running;
+    if is_running || !cx.proposal.actor.is_client() {
         return refuse(
             ErrorKind::Conflict,
             format!(
                 "a scheduled backup of {} is running and may have read files before they changed; try again when \
                  job {} has finished",
-                planned.source, planned.id
+                scheduled.source, scheduled.id
             ),
         );
     }
-    planned.requested_by = cx.proposal.actor.to_string();
-    save(cx, planned)
+    scheduled.requested_by = cx.proposal.actor.to_string();
+    save(cx, scheduled)
 }
 
 pub(super) fn move_to<R: Read>(
@@ -237,7 +239,7 @@ pub(super) fn finish<R: Read>(
 ) -> Outcome {
     let job = find(cx, id, attempt)?;
     if job.state.is_over() {
-        // The first report counts; an agent that did not get the answer reports again.
+        // Only the first report counts. An agent that did not receive the reply reports again.
         return Ok(Reply::Job(Box::new(job)));
     }
     if !outcome.state.is_over() {
@@ -260,7 +262,7 @@ pub(super) fn finish<R: Read>(
     };
     if job.work == JobWork::Backup {
         match committed_outcome(cx, &job)? {
-            // What the catalog holds counts, whatever the agent believes.
+            // The committed snapshot takes precedence over the outcome that the agent reports.
             Some(mut committed) => {
                 if !matches!(outcome.state, JobState::Succeeded | JobState::Partial) {
                     committed =
@@ -287,6 +289,8 @@ pub(super) fn finish<R: Read>(
     end(cx, job, outcome, "its job ended")
 }
 
+/// Handles a job that its agent is no longer running. An offered job is requeued, a running backup is retried, and
+/// other running jobs end as interrupted.
 pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32, reason: &str) -> Outcome {
     let mut job = find(cx, id, attempt)?;
     match job.state {
@@ -304,8 +308,8 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
         }
     }
     if let Some(committed) = committed_outcome(cx, &job)? {
-        let why: String = reason.chars().take(ERROR_MAX).collect();
-        let committed = replicas::unacknowledged(cx, &job, committed, JobState::Failed, &why)?;
+        let error: String = reason.chars().take(ERROR_MAX).collect();
+        let committed = replicas::unacknowledged(cx, &job, committed, JobState::Failed, &error)?;
         return end(cx, job, committed, reason);
     }
     let reason: String = reason.chars().take(ERROR_MAX).collect();
@@ -334,12 +338,12 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
     }
 }
 
-/// What ended a run has nothing to do with its source: another attempt may succeed.
+/// Whether the error is unrelated to the source itself, so that another attempt may succeed.
 fn is_interruption(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::Fenced | ErrorKind::Interrupted)
 }
 
-/// Queues a backup again, after a pause; fails it once it had enough attempts.
+/// Requeues a backup with a delay, or fails it after `ATTEMPTS_MAX` attempts.
 fn try_again<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, reason: &str) -> Outcome {
     if job.attempt >= ATTEMPTS_MAX {
         let text = format!("interrupted {ATTEMPTS_MAX} times, last: {reason}");
@@ -351,13 +355,13 @@ fn try_again<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, reason: &str) -
         );
     }
     end_session(cx, &job, reason)?;
-    let pause = match job.attempt {
+    let delay = match job.attempt {
         1 => 0,
         attempt => PAUSE_MAX_MILLIS.min(PAUSE_MILLIS << (attempt - 2)),
     };
     job.state = JobState::Queued;
     job.attempt += 1;
-    job.not_before = cx.now + pause;
+    job.not_before = cx.now + delay;
     job.started_at = 0;
     job.session = None;
     save(cx, job)
@@ -387,6 +391,7 @@ pub(super) fn cancel<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId) -> Outcome
     )
 }
 
+/// Builds the outcome of a job that ended without a result.
 fn over(state: JobState, kind: ErrorKind, error: String) -> JobOutcome {
     JobOutcome {
         state,
@@ -401,7 +406,7 @@ fn over(state: JobState, kind: ErrorKind, error: String) -> JobOutcome {
     }
 }
 
-/// How a backup ended if its session made a snapshot.
+/// Returns the outcome of a backup whose session has committed a snapshot, and `None` otherwise.
 fn committed_outcome<R: Read>(cx: &Context<'_, '_, R>, job: &Job) -> Outcome<Option<JobOutcome>> {
     let Some(session) = job.session else {
         return Ok(None);
@@ -464,6 +469,7 @@ fn end_session<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, reason: &str) ->
     Ok(())
 }
 
+/// Gives the job its final state, closes its session and updates the records that depend on it.
 fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutcome, reason: &str) -> Outcome {
     if job.work == JobWork::Backup {
         super::snapshots::anomalies::add_finding(cx, &mut outcome)?;

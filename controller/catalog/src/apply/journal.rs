@@ -1,4 +1,4 @@
-//! Journals: files that are kept under their names. Appended page by page, each page by one entry.
+//! Opens journals and appends to them. A journal stores files by name, and each log entry appends one page of files.
 
 pub(super) mod prune;
 pub(super) mod reset;
@@ -42,7 +42,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
     if source.is_deleted() {
         return refuse(ErrorKind::NotFound, format!("source {} was deleted", new.source));
     }
-    // An agent seals its last records after the source has stopped being followed.
+    // An agent still seals its last records after streaming of the source has been turned off.
     let is_stream = new.system_id == 0 && (source.has_journal() || streams::has_stream_journal(cx, &source)?);
     if source.postgres.is_none() && !is_stream {
         return refuse(
@@ -53,7 +53,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
             ),
         );
     }
-    // An agent whose server is down can still seal the tail.
+    // An agent whose server is down can still seal the stream tail.
     let system_id = match &source.journal {
         Some(journal) if new.system_id == 0 && source.streaming().is_some() => {
             clusters::of(&source).unwrap_or(journal.system_id)
@@ -64,25 +64,26 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
     let may_rebind = journal.tails.is_empty();
     bind(&mut journal, new.source, system_id, may_rebind)?;
-    // Members append side by side: a page that does not follow the last one is refused, whoever hands it in.
+    // Several members may append concurrently. This is safe because a page that does not follow the last one is
+    // refused, whichever member submits it.
     let others: Vec<SessionId> = journal.sessions().collect();
     for other in others {
-        let before = cx.txn.session(other)?;
-        let before = before.filter(|before| before.state == SessionState::Open);
-        if let Some(before) = &before
-            && before.agent != *new.agent
+        let existing = cx.txn.session(other)?;
+        let existing = existing.filter(|existing| existing.state == SessionState::Open);
+        if let Some(existing) = &existing
+            && existing.agent != *new.agent
         {
             continue;
         }
         journal.remove_session(other);
-        let Some(before) = before else { continue };
-        // The answer may have been lost on its way to the very same call.
-        if before.id == new.session {
-            return Ok(opened(before, &journal));
+        let Some(existing) = existing else { continue };
+        // This is a retry of the same call, whose reply may have been lost.
+        if existing.id == new.session {
+            return Ok(opened(existing, &journal));
         }
         sessions::end(
             cx,
-            before,
+            existing,
             SessionState::Closed,
             "its agent opened the journal anew",
         )?;
@@ -115,14 +116,15 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
     Ok(reply)
 }
 
-/// Refuses another cluster than the journal's. While nothing is in it, nor may wait for it, a mistaken first try does not bind.
+/// Binds the journal to a cluster, and refuses a different one. An empty journal can be rebound if `may_rebind` is set,
+/// meaning that no spool may hold WAL for it, so that a mistaken first attempt is not permanent.
 pub(super) fn bind(
     journal: &mut Journal,
     source: &SourceRef,
     system_id: u64,
     may_rebind: bool,
 ) -> Outcome<()> {
-    // 0: it was reset, or taken over without a copy of its catalog.
+    // A system identifier of 0 means that the journal was reset, or imported without a catalog backup.
     if (journal.pages() == 0 && may_rebind) || journal.system_id == 0 {
         journal.system_id = system_id;
     }
@@ -154,7 +156,7 @@ pub(super) fn append<R: Read>(
     as_of_index: u64,
     new: &NewPage,
 ) -> Outcome {
-    // The answer may have been lost: the same root again is the same page.
+    // A retry after a lost reply: a page with the same root hash is the same page.
     if let Some(page) = cx.txn.journal_page(new.id)? {
         if page.root_hash != new.root_hash {
             return refuse(
@@ -232,6 +234,7 @@ fn appended(outcomes: Vec<JournalOutcome>, journal: &Journal) -> Reply {
     }
 }
 
+/// Validates a new page, and that no pack was lost since it was checked at `as_of_index`.
 fn check<R: Read>(
     cx: &Context<'_, '_, R>,
     session: &Session,
@@ -275,7 +278,7 @@ fn check<R: Read>(
     Ok(())
 }
 
-/// What servers call files of their WAL, and nothing that could be a path.
+/// Whether `name` has the form of a WAL file name. Nothing that could be a path is accepted.
 pub(super) fn is_name(name: &str) -> bool {
     (1..=limits::JOURNAL_NAME_MAX).contains(&name.len())
         && !name.starts_with('.')
@@ -284,7 +287,8 @@ pub(super) fn is_name(name: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'.')
 }
 
-/// The first content of a name is what readers get; another one is kept beside it, for people to look at.
+/// Adds a file to the journal. Readers always get the first content stored under a name. Different content is kept
+/// alongside it for operators to inspect.
 fn keep<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
@@ -295,7 +299,8 @@ fn keep<R: Read>(
 ) -> Outcome<JournalOutcome> {
     let key = keys::journal_file(source, journal.generation(), &new.name);
     let Some(mut file) = cx.txn.journal_file(source, journal.generation(), &new.name)? else {
-        // Also one that a policy took out: a machine that was set back writes other WAL under that name.
+        // This includes names that retention has deleted, because a host that was rolled back writes different WAL
+        // under the same name.
         journal.files += 1;
         journal.bytes = journal.bytes.saturating_add(new.len);
         if contents.is_progress(&new.name) {

@@ -1,4 +1,5 @@
-//! Policies, and the runs that they plan.
+//! The commands that store and assign policies, queue scheduled jobs and record their outcomes. Also records free
+//! space, sent alerts and scrub progress.
 
 use super::{
     Context, Outcome, jobs, refuse,
@@ -17,18 +18,18 @@ use crate::{
 use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef, UnixMillis};
 use holdfast_policy::{Known, STANDARD, Usual};
 
-/// Longest document of one policy, in bytes.
+/// Maximum size of a policy document, in bytes.
 const DOCUMENT_MAX: usize = 16 * 1024;
-/// Most policies of a cluster. They are read together.
+/// Maximum number of policies in a cluster, because all of them are read at once.
 const POLICIES_MAX: usize = 1000;
-/// Longest error that is kept with a source, in characters; its job has it whole.
+/// Maximum length of the error stored with a source, in characters. Its job has the full text.
 const ERROR_MAX: usize = 300;
-/// Most things of one entry that people were told of.
+/// Maximum number of sent alerts that one entry records.
 pub const TOLD_MAX: usize = 1000;
-/// Days of which the free room is kept.
+/// Number of days of free space history to keep.
 const ROOM_DAYS: usize = 30;
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// Who asked for a planned run: this, and the policy's name.
+/// The prefix of a scheduled job's `requested_by`, which is followed by the policy's name.
 const REQUESTED_BY: &str = "policy/";
 
 pub(super) fn put<R: Read>(
@@ -43,8 +44,8 @@ pub(super) fn put<R: Read>(
             format!("a policy document must not exceed {DOCUMENT_MAX} bytes"),
         );
     }
-    let before = cx.txn.policy(name)?;
-    let created = before.is_none();
+    let previous = cx.txn.policy(name)?;
+    let created = previous.is_none();
     if created && cx.txn.policies()?.len() >= POLICIES_MAX {
         return refuse(
             ErrorKind::TooLarge,
@@ -54,28 +55,28 @@ pub(super) fn put<R: Read>(
             ),
         );
     }
-    let changed = before
+    let changed = previous
         .as_ref()
-        .is_none_or(|before| before.document != document || before.time_zone != time_zone);
+        .is_none_or(|previous| previous.document != document || previous.time_zone != time_zone);
     if changed {
-        let is_planned_anew = before.as_ref().is_none_or(|before| {
-            before.time_zone != time_zone || schedule_of(&before.document) != schedule_of(document)
+        let is_rescheduled = previous.as_ref().is_none_or(|previous| {
+            previous.time_zone != time_zone || schedule_of(&previous.document) != schedule_of(document)
         });
-        let schedule_at = before.as_ref().map_or(0, |before| before.schedule_at);
+        let schedule_at = previous.as_ref().map_or(0, |previous| previous.schedule_at);
         let record = PolicyRecord {
             name: name.clone(),
             document: document.to_owned(),
             time_zone: time_zone.to_owned(),
-            created_at: before.map_or(cx.now, |before| before.created_at),
+            created_at: previous.map_or(cx.now, |previous| previous.created_at),
             changed_at: cx.now,
-            schedule_at: if is_planned_anew { cx.now } else { schedule_at },
+            schedule_at: if is_rescheduled { cx.now } else { schedule_at },
         };
         cx.txn.put(keys::policy(name), &record)?;
     }
     Ok(Reply::Put { created, changed })
 }
 
-/// What of a policy's document decides when runs are planned.
+/// Extracts the fields of a policy document that determine when runs are scheduled.
 fn schedule_of(document: &str) -> [Option<serde_json::Value>; 4] {
     let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
     ["schedule", "run_after", "adaptive", "time_zone"].map(|name| document.get(name).cloned())
@@ -83,12 +84,12 @@ fn schedule_of(document: &str) -> [Option<serde_json::Value>; 4] {
 
 pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
     if cx.txn.policy(name)?.is_none() {
-        let why = if name.as_str() == STANDARD {
+        let message = if name.as_str() == STANDARD {
             format!("policy {name} is built in and has not been modified")
         } else {
             format!("there is no policy {name}")
         };
-        return refuse(ErrorKind::NotFound, why);
+        return refuse(ErrorKind::NotFound, message);
     }
     for mut group in cx.txn.groups()? {
         if group.spec.policy.as_ref() != Some(name) {
@@ -127,14 +128,14 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
     Ok(Reply::Done)
 }
 
-/// Gives a source what its document says. Returns whether that is something else than before.
+/// Applies the policy setting of a source's document. Returns whether the assignment changed.
 pub(super) fn assign<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
     change: &PolicyChange,
     is_new: bool,
 ) -> Outcome<bool> {
-    let before = cx.txn.source_plan(source)?;
+    let previous = cx.txn.source_plan(source)?;
     let policy = match change {
         PolicyChange::Keep => return Ok(false),
         PolicyChange::Standard if !is_new => return Ok(false),
@@ -145,13 +146,16 @@ pub(super) fn assign<R: Read>(
             // A member of a group inherits the group's policy.
             let Some(inherited) = cx.txn.group_of(source)?.and_then(|group| group.spec.policy) else {
                 cx.txn.delete(keys::source_plan(source));
-                return Ok(before.is_some());
+                return Ok(previous.is_some());
             };
             inherited
         }
         PolicyChange::Is(name) => name.clone(),
     };
-    if before.as_ref().is_some_and(|before| before.policy == policy) {
+    if previous
+        .as_ref()
+        .is_some_and(|previous| previous.policy == policy)
+    {
         return Ok(false);
     }
     if policy.as_str() != STANDARD && cx.txn.policy(&policy)?.is_none() {
@@ -170,19 +174,21 @@ pub(super) fn assign<R: Read>(
         failures: 0,
         failed_at: 0,
         error: String::new(),
-        files: before.as_ref().and_then(|before| before.files),
-        lost_since: before.as_ref().and_then(|before| before.lost_since),
-        meant: before.as_ref().and_then(|before| before.meant),
-        usual: before.as_ref().map_or_else(Usual::default, |before| before.usual),
-        tested: before.as_ref().map_or(0, |before| before.tested),
-        saved_at: before.as_ref().map_or(0, |before| before.saved_at),
-        whole_at: before.map_or(0, |before| before.whole_at),
+        files: previous.as_ref().and_then(|previous| previous.files),
+        lost_since: previous.as_ref().and_then(|previous| previous.lost_since),
+        meant: previous.as_ref().and_then(|previous| previous.meant),
+        usual: previous
+            .as_ref()
+            .map_or_else(Usual::default, |previous| previous.usual),
+        tested: previous.as_ref().map_or(0, |previous| previous.tested),
+        saved_at: previous.as_ref().map_or(0, |previous| previous.saved_at),
+        whole_at: previous.map_or(0, |previous| previous.whole_at),
     };
     cx.txn.put(keys::source_plan(source), &plan)?;
     Ok(true)
 }
 
-/// Queues a planned run. One winner for each time and try.
+/// Queues a scheduled backup. Only one proposal succeeds for each scheduled time and attempt.
 pub(super) fn run<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: JobId,
@@ -205,12 +211,12 @@ pub(super) fn run<R: Read>(
     Ok(Reply::Job(job))
 }
 
-/// By whose schedule a job was made.
+/// Returns the policy that scheduled the job, if any.
 pub fn of_job(job: &Job) -> Option<Name> {
     job.requested_by.strip_prefix(REQUESTED_BY)?.parse().ok()
 }
 
-/// Notes how a backup ended, which decides when the next one begins.
+/// Records the outcome of a backup, which determines when the next one starts.
 pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome: &JobOutcome) -> Outcome<()> {
     if job.work != JobWork::Backup {
         return Ok(());
@@ -223,56 +229,58 @@ pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
     let Some(mut plan) = cx.txn.source_plan(&job.source)? else {
         return Ok(());
     };
-    let is_planned = of_job(job).is_some();
+    let is_scheduled = of_job(job).is_some();
     match outcome.state {
         JobState::Succeeded | JobState::Partial => {
             plan.failures = 0;
             plan.error.clear();
-            // A job whose agent or controller went away ends long after its snapshot.
+            // Use the snapshot's time, because a job whose agent or controller went offline finishes long after its
+            // snapshot.
             let snapshot = outcome
                 .snapshot
                 .map(|id| cx.txn.snapshot(id))
                 .transpose()?
                 .flatten();
             let (new, bytes) = (outcome.stats.bytes_new, outcome.stats.bytes);
-            let has_lost = if let Some(assessed) = cx.txn.shortfall(&job.source)?.anomalies {
+            let is_suspect = if let Some(assessed) = cx.txn.shortfall(&job.source)?.anomalies {
                 plan.usual.note(cx.now, new, assessed.history.surge_base(bytes));
                 snapshot
                     .as_ref()
                     .is_some_and(|snapshot| snapshot.anomaly.is_some())
             } else {
                 // Below cluster level 3, every member must apply the rule of the earlier version.
-                let mut known = Known {
+                let mut baseline = Known {
                     files: plan.files,
                     lost_since: plan.lost_since,
                 };
-                let has_lost = known.note(cx.now, Some(outcome.stats.files));
-                (plan.files, plan.lost_since) = (known.files, known.lost_since);
+                let is_suspect = baseline.note(cx.now, Some(outcome.stats.files));
+                (plan.files, plan.lost_since) = (baseline.files, baseline.lost_since);
                 plan.usual.note(cx.now, new, bytes);
-                has_lost
+                is_suspect
             };
             let at = snapshot.map_or(cx.now, |snapshot| snapshot.finished_at);
-            if !has_lost {
+            if !is_suspect {
                 plan.saved_at = at;
             }
-            if outcome.state == JobState::Succeeded && !has_lost {
+            if outcome.state == JobState::Succeeded && !is_suspect {
                 plan.whole_at = at;
             }
         }
-        JobState::Failed | JobState::Interrupted if is_planned => {
+        JobState::Failed | JobState::Interrupted if is_scheduled => {
             (plan.failures, plan.failed_at) = (plan.failures.saturating_add(1), cx.now);
             plan.error = outcome.error.chars().take(ERROR_MAX).collect();
         }
-        // It is not wanted now.
-        JobState::Cancelled if is_planned => plan.failures = 0,
-        // Of another run, which says nothing of the planned ones.
+        // A cancelled run is not retried.
+        JobState::Cancelled if is_scheduled => plan.failures = 0,
+        // The failure of an unscheduled run does not affect the schedule.
         _ => return Ok(()),
     }
     cx.txn.put(keys::source_plan(&job.source), &plan)?;
     Ok(())
 }
 
-/// Ends the doubts about a source's last backups: what they hold is what there is.
+/// Accepts the unusual changes in a source's recent backups as its real state. Replies with the number of warnings
+/// cleared.
 pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     let Some(source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
@@ -314,23 +322,24 @@ pub(super) fn resume_retention<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome 
     Ok(Reply::Count(was_paused.into()))
 }
 
-/// Notes once a day how much room the stores have.
+/// Records the stores' free space once a day.
 pub(super) fn tick<R: Read>(cx: &mut Context<'_, '_, R>, free: Option<u64>) -> Outcome {
     let Some(free) = free else { return Ok(Reply::Done) };
-    let mut room: Room = cx.txn.record(&[keys::ROOM])?.unwrap_or_default();
-    let is_new = room
+    let mut history: Room = cx.txn.record(&[keys::ROOM])?.unwrap_or_default();
+    let is_new_day = history
         .days
         .last()
         .is_none_or(|(at, _)| cx.now.abs_diff(*at) >= DAY_MS);
-    if is_new {
-        room.days.push((cx.now, free));
-        let surplus = room.days.len().saturating_sub(ROOM_DAYS);
-        room.days.drain(..surplus);
-        cx.txn.put(vec![keys::ROOM], &room)?;
+    if is_new_day {
+        history.days.push((cx.now, free));
+        let surplus = history.days.len().saturating_sub(ROOM_DAYS);
+        history.days.drain(..surplus);
+        cx.txn.put(vec![keys::ROOM], &history)?;
     }
     Ok(Reply::Done)
 }
 
+/// Records the alerts that were sent. An alert without channels is resolved, and its record is removed.
 pub(super) fn note_told<R: Read>(cx: &mut Context<'_, '_, R>, told: &[Told]) -> Outcome {
     for told in told.iter().take(TOLD_MAX) {
         if told.channels.is_empty() {
@@ -347,7 +356,7 @@ pub(super) fn note_scrub<R: Read>(cx: &mut Context<'_, '_, R>, scrub: &Scrub) ->
     Ok(Reply::Done)
 }
 
-/// Queues a planned test restore.
+/// Queues a scheduled test restore.
 pub(super) fn test<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: JobId,

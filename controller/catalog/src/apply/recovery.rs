@@ -1,5 +1,5 @@
-//! Recovery plans and their runs. The entry that starts a step also creates its jobs, so a failover can neither lose nor
-//! duplicate them.
+//! Applies changes to recovery plans and their runs. The entry that starts a step also creates its jobs, so a failover
+//! can neither lose nor duplicate them.
 
 pub(super) mod drills;
 
@@ -21,13 +21,13 @@ use holdfast_core::{ErrorKind, JobId, Name};
 use holdfast_recovery::{Decision, Run, RunId, RunKind, StepState};
 use serde_json::{Value, json};
 
-/// Most plans. `status` reads all of them.
+/// Maximum number of plans. `status` reads all of them.
 const PLANS_MAX: usize = 100;
 /// How many real runs, and how many drills, are retained for each plan.
 const RUNS_KEPT: usize = 24;
-/// The same for checks and dry runs.
+/// How many checks, and how many dry runs, are retained for each plan.
 const CHECKS_KEPT: usize = 8;
-/// Most checks, and most dry runs, that one plan has in progress.
+/// Maximum number of checks, and of dry runs, that one plan may have in progress.
 const CHECKS_ACTIVE_MAX: usize = 4;
 
 pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RecoveryChange) -> Outcome {
@@ -74,7 +74,8 @@ pub(super) fn describe(change: &RecoveryChange) -> (&'static str, String) {
     }
 }
 
-/// Whether a change by the controller is audited: the steps that agents execute for a real run, and its end.
+/// Whether a change made by the controller is audited. Only real runs are: the steps that agents execute, and the end
+/// of the run.
 pub(super) fn is_audited(change: &RecoveryChange, reply: &Reply) -> bool {
     match (change, reply) {
         (RecoveryChange::Update { run, create, .. }, Reply::Put { changed: true, .. }) => {
@@ -84,11 +85,12 @@ pub(super) fn is_audited(change: &RecoveryChange, reply: &Reply) -> bool {
     }
 }
 
-/// What a second person must approve. A run's jobs are created by the controller, so they are approved here or never.
+/// Returns the operation that a second person must approve, if any. The controller creates a run's jobs itself, so this
+/// is the only point at which they can be approved.
 pub(super) fn sensitive(view: &impl Queries, change: &RecoveryChange) -> Result<Option<Operation>> {
     let parsed = |document: &str| serde_json::from_str::<Value>(document).unwrap_or_default();
     let (action, object, details) = match change {
-        // Also for a new plan, because its drills run without a request.
+        // A new plan needs approval too, because its drills run without a request.
         RecoveryChange::Put { name, document } => {
             if view
                 .recovery_plan(name)?
@@ -217,8 +219,8 @@ pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outco
 
 fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: RunId, decision: &Decision) -> Outcome {
     let (mut run, actor) = (find(cx, id)?, &cx.proposal.actor);
-    if let Err(why) = run.decide(decision, &actor.to_string(), cx.now) {
-        return refuse(ErrorKind::Conflict, why);
+    if let Err(reason) = run.decide(decision, &actor.to_string(), cx.now) {
+        return refuse(ErrorKind::Conflict, reason);
     }
     match decision {
         Decision::Undo => {
@@ -246,6 +248,7 @@ fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: RunId, decision: &Decision) 
     save(cx, run)
 }
 
+/// Stores the new state of a run and creates and cancels its jobs, unless the stored run has another revision.
 fn update<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run, create: &[NewJob], cancel: &[JobId]) -> Outcome {
     let changed = cx
         .txn
@@ -267,7 +270,7 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run, create: &[NewJob], ca
     })
 }
 
-/// Keeps unfinished real runs from repeating what the other side of a forced failover may have done.
+/// Prevents unfinished real runs from repeating steps that the other side of a forced failover may have executed.
 pub(super) fn mark_diverged<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     for plan in cx.txn.recovery_plans()? {
         for head in cx.txn.recovery_runs(&plan.name)? {
@@ -296,7 +299,7 @@ pub(super) fn mark_diverged<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()>
     Ok(())
 }
 
-/// A job that has finished in the meantime keeps its outcome.
+/// Cancels jobs. A job that has finished in the meantime keeps its outcome.
 fn cancel_jobs<R: Read>(cx: &mut Context<'_, '_, R>, ids: &[JobId]) -> Outcome<()> {
     for id in ids {
         if cx.txn.job(*id)?.is_some_and(|job| !job.state.is_over()) {

@@ -1,4 +1,4 @@
-//! Requests that were answered: a retry gets the first answer and acts no second time.
+//! Deduplicates requests: a retry receives the original reply and is not executed again.
 
 use crate::{
     command::{Proposal, Reply},
@@ -9,19 +9,19 @@ use crate::{
 use holdfast_core::{ErrorKind, RequestId, UnixMillis, limits};
 use serde::{Deserialize, Serialize};
 
-/// Old requests that one entry forgets: more than one can add, so that they do not pile up.
+/// Maximum number of expired requests that one entry removes. An entry adds at most one, so they do not accumulate.
 const FORGOTTEN_PER_ENTRY: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Request {
     id: RequestId,
     at: UnixMillis,
-    // Over who asked and what: an id that is used for two things is a defect of the client.
+    // Hash of the actor and the command. Using one ID for two different requests is a client bug.
     asked: [u8; 32],
     reply: Reply,
 }
 
-/// The answer that this request got before.
+/// Returns the reply to an earlier attempt of this request, if there was one.
 pub(super) fn remembered<R: Read>(txn: &Txn<'_, R>, proposal: &Proposal) -> Result<Option<Reply>> {
     let Some(id) = proposal.request else {
         return Ok(None);
@@ -37,7 +37,8 @@ pub(super) fn remembered<R: Read>(txn: &Txn<'_, R>, proposal: &Proposal) -> Resu
     Ok(Some(request.reply))
 }
 
-/// Remembers what was done (a refusal did nothing and may be asked again), and forgets what is old.
+/// Records the reply to a request, and removes expired records. A refusal is not recorded, because it changed nothing
+/// and the request may be retried.
 pub(super) fn remember<R: Read>(
     txn: &mut Txn<'_, R>,
     now: UnixMillis,
@@ -62,8 +63,8 @@ pub(super) fn remember<R: Read>(
 }
 
 fn forget_old<R: Read>(txn: &mut Txn<'_, R>, now: UnixMillis) -> Result<()> {
-    let memory = u64::try_from(limits::REQUEST_MEMORY.as_millis()).unwrap_or(u64::MAX);
-    let oldest_kept = now.saturating_sub(memory);
+    let retention_ms = u64::try_from(limits::REQUEST_MEMORY.as_millis()).unwrap_or(u64::MAX);
+    let oldest_kept = now.saturating_sub(retention_ms);
     for (key, value) in txn.page(&[keys::REQUEST_BY_TIME], None, FORGOTTEN_PER_ENTRY)? {
         let at = key
             .get(1..9)
@@ -80,7 +81,7 @@ fn forget_old<R: Read>(txn: &mut Txn<'_, R>, now: UnixMillis) -> Result<()> {
 }
 
 fn asked(proposal: &Proposal) -> Result<[u8; 32]> {
-    // Time and trace differ between retries. Ids that a node draws for the command do too, so only its kind and
-    // what the client said may count; see `Command::client_part`.
+    // The time, the trace and the IDs that a node generates for the command differ between retries. Only the kind of
+    // command and the client's parameters are therefore hashed; see `Command::client_part`.
     Ok(*blake3::hash(&encode(&(&proposal.actor, proposal.command.client_part()))?).as_bytes())
 }

@@ -1,4 +1,6 @@
-//! Sessions: one open per source, fenced by the index that opened it; packs are registered under them.
+//! Opens and ends sessions, and registers their packs.
+//!
+//! A source has at most one open backup session. A session's fence is the index of the entry that opened it.
 
 use super::{Context, Outcome, Stop, jobs::clusters, refuse};
 use crate::{
@@ -11,6 +13,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, JobId, Name, PackId, SessionId, SnapshotId, SourceRef, VaultId, limits};
 
+/// The parameters of `Command::OpenSession`.
 pub(super) struct Opening<'a> {
     pub session: SessionId,
     pub snapshot: SnapshotId,
@@ -22,7 +25,7 @@ pub(super) struct Opening<'a> {
     pub system_id: Option<u64>,
 }
 
-/// The vault of an agent that may open a session now.
+/// Checks that an agent may open a session now, and returns its vault.
 pub(super) fn may_open<R: Read>(cx: &Context<'_, '_, R>, name: &Name, incarnation: u32) -> Outcome<VaultId> {
     if cx.txn.gc_run()?.is_some_and(|run| !run.is_beside) {
         return refuse(
@@ -40,7 +43,7 @@ pub(super) fn may_open<R: Read>(cx: &Context<'_, '_, R>, name: &Name, incarnatio
     }
 }
 
-/// Refused unless the agent is the source's own, or a member.
+/// Refuses an agent that is neither the source's own agent nor one of its members.
 pub(super) fn check_serves(source: &Source, agent: &Name) -> Outcome<()> {
     if source.is_served_by(agent) {
         return Ok(());
@@ -87,7 +90,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
     if let Some(open) = source.open_session
         && let Some(session) = cx.txn.session(open)?
     {
-        // The answer may have been lost on its way to the very same attempt.
+        // The same attempt is retrying, so the first reply may have been lost.
         if session.job == new.job && session.attempt == new.attempt {
             return opened(cx, session);
         }
@@ -145,7 +148,7 @@ fn opened<R: Read>(cx: &Context<'_, '_, R>, session: Session) -> Outcome {
     })
 }
 
-/// The session, if it may write: open, and the caller shows its fence.
+/// Returns the session if it is open and `fence` matches. Only then may the caller write.
 pub(super) fn find_open<R: Read>(cx: &Context<'_, '_, R>, id: SessionId, fence: u64) -> Outcome<Session> {
     match cx.txn.session(id)? {
         Some(session) if session.state == SessionState::Open && session.fence == fence => Ok(session),
@@ -178,14 +181,14 @@ pub(super) fn expire<R: Read>(cx: &mut Context<'_, '_, R>, id: SessionId, fence:
     Ok(Reply::Done)
 }
 
-/// Writes a session that begins.
+/// Stores a newly opened session.
 pub(super) fn put_open<R: Read>(cx: &mut Context<'_, '_, R>, session: &Session) -> Outcome<()> {
     cx.txn.put(keys::session(session.id), session)?;
     cx.txn.put(keys::session_open(session.id), &session.id)?;
     Ok(())
 }
 
-/// Ends an open session and frees its source.
+/// Ends an open session and detaches it from its source.
 pub(super) fn end<R: Read>(
     cx: &mut Context<'_, '_, R>,
     mut session: Session,
@@ -197,15 +200,15 @@ pub(super) fn end<R: Read>(
     session.reason = reason.chars().take(500).collect();
     cx.txn.delete(keys::session_open(session.id));
     if let Some(mut source) = cx.txn.source(&session.source)? {
-        let mut is_its = source.open_session == Some(session.id);
-        if is_its {
+        let mut was_attached = source.open_session == Some(session.id);
+        if was_attached {
             source.open_session = None;
             source.tried_at = cx.now;
         }
         if let Some(journal) = source.journal.as_mut() {
-            is_its |= journal.remove_session(session.id);
+            was_attached |= journal.remove_session(session.id);
         }
-        if is_its {
+        if was_attached {
             cx.txn.put(keys::source(&session.source), &source)?;
         }
     }
@@ -225,7 +228,7 @@ pub(super) fn register<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[PackRegist
     }
     let mut outcomes = Vec::with_capacity(packs.len());
     for (ordinal, new) in (0..).zip(packs) {
-        // Each stands for itself: one closed session does not undo what others brought.
+        // Each pack has its own outcome, so that one closed session does not undo the registrations of others.
         outcomes.push(match register_one(cx, ordinal, new) {
             Ok(outcome) => outcome,
             Err(Stop::Refused(refusal)) => PackOutcome::Refused(refusal),
@@ -268,7 +271,7 @@ pub(super) struct NewPack {
     pub session: Option<SessionId>,
 }
 
-/// Registers a pack, unless it is there or was deleted once.
+/// Registers a pack, unless it is already registered or was deleted earlier.
 pub(super) fn add_pack<R: Read>(
     cx: &mut Context<'_, '_, R>,
     ordinal: u32,
@@ -293,14 +296,14 @@ pub(super) fn add_pack<R: Read>(
             ),
         )));
     }
-    if let Some(there) = cx.txn.pack(new.id)? {
-        if there.vault != new.vault || there.len != new.len {
+    if let Some(existing) = cx.txn.pack(new.id)? {
+        if existing.vault != new.vault || existing.len != new.len {
             return refuse(
                 ErrorKind::Conflict,
                 format!("pack {} is registered with a different vault or length", new.id),
             );
         }
-        // A garbage collection that was about to delete it leaves it alone.
+        // Prevent a running garbage collection from deleting the pack.
         cx.txn.delete(keys::pack_condemned(new.id));
         return Ok(PackOutcome::AlreadyThere);
     }
@@ -321,13 +324,13 @@ pub(super) fn add_pack<R: Read>(
             ordinal,
         },
     )?;
-    let used = cx.txn.vault_use(new.vault)?;
+    let usage = cx.txn.vault_use(new.vault)?;
     cx.txn.put(
         keys::vault_use(new.vault),
         &VaultUse {
-            packs: used.packs + 1,
-            bytes: used.bytes + new.len,
-            ..used
+            packs: usage.packs + 1,
+            bytes: usage.bytes + new.len,
+            ..usage
         },
     )?;
     Ok(PackOutcome::Registered)

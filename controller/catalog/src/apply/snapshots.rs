@@ -1,4 +1,6 @@
-//! Snapshots: made visible by one entry or not at all; deleted softly.
+//! Commits, deletes, undeletes and holds snapshots.
+//!
+//! A single entry makes a snapshot visible. A deletion only hides the snapshot, so that it can be undone.
 
 pub(super) mod anomalies;
 pub(super) mod shortfalls;
@@ -13,7 +15,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, UnixMillis, limits};
 
-/// Longest reason of a hold, in characters.
+/// Maximum length of a hold's reason, in characters.
 const HOLD_MAX: usize = 500;
 
 pub(super) fn commit<R: Read>(
@@ -23,7 +25,7 @@ pub(super) fn commit<R: Read>(
     as_of_index: u64,
     new: &NewSnapshot,
 ) -> Outcome {
-    // The answer may have been lost: the same root again is the same commit.
+    // A commit with the same root is a retry, whose first reply may have been lost.
     if let Some(session) = cx.txn.session(id)?
         && session.state == SessionState::Committed
         && session.fence == fence
@@ -129,8 +131,8 @@ fn repeat_commit<R: Read>(
     if snapshot.stats != RunStats::default() {
         return Ok(Reply::Snapshot(Box::new(snapshot)));
     }
-    // It was taken back from the store before its agent could say more of it.
-    let mut told = Snapshot {
+    // The snapshot was imported from the store before its agent could report the details.
+    let mut updated = Snapshot {
         stats: new.stats,
         problems: new
             .problems
@@ -144,12 +146,12 @@ fn repeat_commit<R: Read>(
         ..snapshot
     };
     shortfalls::count_files(cx, session, &new.file_counts)?;
-    anomalies::assess(cx, &mut told, new.comparison.as_deref())?;
-    cx.txn.put(keys::snapshot(told.id), &told)?;
-    Ok(Reply::Snapshot(Box::new(told)))
+    anomalies::assess(cx, &mut updated, new.comparison.as_deref())?;
+    cx.txn.put(keys::snapshot(updated.id), &updated)?;
+    Ok(Reply::Snapshot(Box::new(updated)))
 }
 
-/// The first of what a run leaves out.
+/// Returns at most `LISTED_LEFT_OUT_MAX` items of a list of excluded mounts or patterns.
 fn listed<T: Clone>(all: &[T]) -> Vec<T> {
     all.iter().take(limits::LISTED_LEFT_OUT_MAX).cloned().collect()
 }
@@ -168,7 +170,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId, undo_
     Ok(Reply::Deleted { undo_until })
 }
 
-/// Now by both clocks.
+/// Returns the current catalog time and counted time.
 pub(super) fn now<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<Now> {
     Ok(Now {
         date: cx.now,
@@ -176,7 +178,7 @@ pub(super) fn now<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<Now> {
     })
 }
 
-/// Refused while somebody wants the snapshot to stay.
+/// Refuses a snapshot that has an active hold.
 pub(super) fn check_hold<R: Read>(cx: &Context<'_, '_, R>, snapshot: &Snapshot) -> Outcome<()> {
     if snapshot.is_held(now(cx)?) {
         return refuse(
@@ -213,11 +215,11 @@ pub(super) fn delete_by_policy<R: Read>(
             format!("the snapshots of {source} changed after the plan was computed; it will be recomputed"),
         );
     }
-    let mut was_whole = false;
+    let mut deletes_complete = false;
     for id in ids {
         let snapshot = find(cx, *id)?;
         check_hold(cx, &snapshot)?;
-        was_whole |= !snapshot.partial;
+        deletes_complete |= !snapshot.partial;
         if let Some(run) = cx.txn.run_of_snapshot(*id)?.filter(|run| !run.is_expired) {
             return refuse(
                 ErrorKind::Conflict,
@@ -237,8 +239,11 @@ pub(super) fn delete_by_policy<R: Read>(
     }
     refresh_latest(cx, source)?;
     let now = now(cx)?;
-    let has_expired = cx.txn.retirement(source)?.is_some_and(|kept| kept.is_over(now));
-    if !ids.is_empty() && !has_expired && !has_left(cx, source, was_whole)? {
+    let has_expired = cx
+        .txn
+        .retirement(source)?
+        .is_some_and(|retirement| retirement.is_over(now));
+    if !ids.is_empty() && !has_expired && !has_left(cx, source, deletes_complete)? {
         return refuse(
             ErrorKind::Internal,
             format!("retention never deletes the last complete snapshot of {source}"),
@@ -247,13 +252,13 @@ pub(super) fn delete_by_policy<R: Read>(
     Ok(Reply::Count(ids.len() as u64))
 }
 
-/// Whether there is a snapshot that can be restored, or a whole one.
-fn has_left<R: Read>(cx: &Context<'_, '_, R>, source: &SourceRef, whole: bool) -> Outcome<bool> {
+/// Whether the source has a visible snapshot. With `must_be_complete`, partial snapshots do not count.
+fn has_left<R: Read>(cx: &Context<'_, '_, R>, source: &SourceRef, must_be_complete: bool) -> Outcome<bool> {
     let mut after = None;
     loop {
         let page = cx.txn.snapshots_of(source, after.as_deref(), 256)?;
         let mut visible = page.items.iter().filter(|s| s.state == SnapshotState::Visible);
-        if visible.any(|snapshot| !whole || !snapshot.partial) {
+        if visible.any(|snapshot| !must_be_complete || !snapshot.partial) {
             return Ok(true);
         }
         after = page.next;
@@ -288,8 +293,8 @@ pub(super) fn hold<R: Read>(
 
 pub(super) fn undelete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome {
     let mut snapshot = find(cx, id)?;
-    // As long as gc has not forgotten it, all its content is there, even past the promised time; but a gc that
-    // runs now may have it on its list.
+    // The content stays complete until garbage collection removes the record, even after the undo period. A running
+    // exclusive collection may already have selected the snapshot, though.
     if cx.txn.gc_run()?.is_some_and(|run| !run.is_beside) {
         return refuse(
             ErrorKind::Unavailable,
@@ -308,7 +313,7 @@ pub(super) fn undelete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> 
     Ok(Reply::Snapshot(Box::new(snapshot)))
 }
 
-/// Recounts what a source says of its snapshots.
+/// Recomputes the newest snapshot and the snapshot count in a source's record.
 pub(super) fn refresh_latest<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome<()> {
     let Some(source) = cx.txn.source(name)? else {
         return Ok(());

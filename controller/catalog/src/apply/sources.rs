@@ -1,4 +1,4 @@
-//! Sources: what is to be protected.
+//! Creates, changes and deletes sources.
 
 use super::{
     Context, Outcome, deleted_agents, journal::streams, policies, refuse, sessions, snapshots::shortfalls,
@@ -14,10 +14,10 @@ use crate::{
 use holdfast_core::{ErrorKind, HostLimits, Name, SessionId, SourceRef, VaultId, limits};
 use std::collections::BTreeSet;
 
-/// Longest document of one source, in bytes.
+/// Maximum size of a source's document, in bytes.
 const DOCUMENT_MAX: usize = 64 * 1024;
 
-/// What a source's document says, as far as it is acted upon.
+/// The settings from a source's document that take effect.
 #[derive(serde::Serialize)]
 pub(super) struct Settings<'c> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -48,18 +48,18 @@ pub(super) fn put<R: Read>(
             format!("a source document must not exceed {DOCUMENT_MAX} bytes"),
         );
     }
-    let why = match (files, postgres) {
+    let problem = match (files, postgres) {
         (Some(files), None) if files.roots.is_empty() => Some("has no path; specify at least one"),
         (Some(_), None) | (None, Some(_)) => None,
         (None, None) if spec.is_some() => None,
         (None, None) => Some("has nothing to back up; specify files or postgres"),
         (Some(_), Some(_)) => Some("specifies both files and PostgreSQL; split it into two sources"),
     };
-    if let Some(why) = why {
-        return refuse(ErrorKind::Invalid, format!("source {name} {why}"));
+    if let Some(problem) = problem {
+        return refuse(ErrorKind::Invalid, format!("source {name} {problem}"));
     }
-    if let Err(why) = limits.check() {
-        return refuse(ErrorKind::Invalid, format!("source {name}: {why}"));
+    if let Err(problem) = limits.check() {
+        return refuse(ErrorKind::Invalid, format!("source {name}: {problem}"));
     }
     let Some(owner) = deleted_agents::owner_of(cx, name)? else {
         return refuse(
@@ -80,7 +80,7 @@ pub(super) fn put<R: Read>(
     let before = cx.txn.source(name)?;
     let created = before.is_none();
     let mut source = before.unwrap_or_else(|| Source::new(name.clone(), cx.now));
-    // A former member may have a new source with the same name.
+    // After a forced failover, a former controller member may have a new source with the same name.
     if created {
         source.next_sequence += split::numbers_skipped(&*cx.txn)?;
     }
@@ -112,10 +112,10 @@ pub(super) fn put<R: Read>(
         end_others(cx, &source)?;
         deleted_agents::restart_retirement(cx, &source)?;
     }
-    let has_other_policy = policies::assign(cx, name, policy, created)?;
+    let policy_changed = policies::assign(cx, name, policy, created)?;
     Ok(Reply::Put {
         created,
-        changed: changed || has_other_policy,
+        changed: changed || policy_changed,
     })
 }
 
@@ -139,7 +139,8 @@ pub(super) fn may_cover_more(new: &Source, old: &Source) -> bool {
     }
 }
 
-/// Members write into the source's vault, so they must hold its keys already: these come with the token of a host that joins.
+/// Validates the members of a source. They write to the source's vault, so they must already hold its keys. A host
+/// receives the keys with its join token.
 fn check_members<R: Read>(
     cx: &Context<'_, '_, R>,
     name: &SourceRef,
@@ -156,8 +157,8 @@ fn check_members<R: Read>(
             ),
         );
     }
-    let different: BTreeSet<&Name> = members.iter().chain([&name.agent]).collect();
-    if different.len() <= members.len() {
+    let distinct: BTreeSet<&Name> = members.iter().chain([&name.agent]).collect();
+    if distinct.len() <= members.len() {
         return refuse(
             ErrorKind::Invalid,
             format!(
@@ -191,10 +192,11 @@ fn check_members<R: Read>(
     Ok(())
 }
 
-/// Ends what agents do that were members until now. A spool that they have stays known: what waits there was called archived.
+/// Ends the sessions of agents that are no longer members. Their spool records are kept, because the WAL in those
+/// spools was already reported as archived.
 fn end_others<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<()> {
-    let of_journal = source.journal.iter().flat_map(Journal::sessions);
-    let open: Vec<SessionId> = of_journal.chain(source.open_session).collect();
+    let journal_sessions = source.journal.iter().flat_map(Journal::sessions);
+    let open: Vec<SessionId> = journal_sessions.chain(source.open_session).collect();
     for id in open {
         if let Some(session) = cx.txn.session(id)?
             && session.state == SessionState::Open
@@ -207,7 +209,7 @@ fn end_others<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<
     Ok(())
 }
 
-/// Refused while anything of it is left: a forgotten source would leave snapshots that nobody can address.
+/// Deletes a source. Refused while it has data or active work, because its snapshots would become unaddressable.
 pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     let Some(source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
@@ -233,15 +235,15 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
             format!("source {name} is being backed up; wait until its session ends"),
         );
     }
-    let tail = source.journal.as_ref().and_then(|journal| journal.tails.first());
-    if let Some(tail) = tail {
+    let spool = source.journal.as_ref().and_then(|journal| journal.tails.first());
+    if let Some(spool) = spool {
         return refuse(
             ErrorKind::Conflict,
             format!(
                 "agent {0} may have WAL of {name} in its spool; remove `spool` from its agent.toml, restart it, \
                  and try again when the spool is empty. If the spool is lost, run: holdfastctl journal give-up \
                  {name} --agent {0}",
-                tail.agent
+                spool.agent
             ),
         );
     }

@@ -1,4 +1,4 @@
-//! What the catalog allows and refuses; equal entries make equal catalogs.
+//! Fixtures for testing the catalog's state machine, and tests of tokens, sessions, jobs and snapshots.
 
 use super::*;
 use crate::{
@@ -58,7 +58,7 @@ fn tokens_are_used_once_in_time_and_a_rebuilt_host_gets_the_next_incarnation() {
     world.refused(ErrorKind::Unauthenticated, use_token(3));
     let (session, fence, _) = world.session(1);
     assert_eq!(world.join(4, true), 2);
-    // What the old host had open is over.
+    // The old host's session has expired.
     assert_eq!(
         world.kv.session(session).unwrap().unwrap().state,
         SessionState::Expired
@@ -72,7 +72,7 @@ fn tokens_are_used_once_in_time_and_a_rebuilt_host_gets_the_next_incarnation() {
             .unwrap()
             .wrapped_vault
             .is_empty(),
-        "handed out once"
+        "the wrapped keys are returned only once"
     );
     world.refused(ErrorKind::Denied, open(1, 1));
 }
@@ -91,7 +91,7 @@ fn a_session_whose_lease_ended_changes_nothing() {
     );
     assert!(
         is_fenced(&outcome_of(world.system(register(session, fence + 1, 2)))),
-        "another fence"
+        "the fence does not match"
     );
     world.ok(Command::ExpireSession { session, fence });
     let before = world.hash;
@@ -108,7 +108,7 @@ fn a_session_whose_lease_ended_changes_nothing() {
     world.refused(ErrorKind::Fenced, Command::ExpireSession { session, fence });
     assert_eq!(world.hash, before);
     assert!(world.kv.open_sessions().unwrap().is_empty());
-    // Its packs stay findable for the next run.
+    // The next run can still find the session's packs.
     let closed = world.kv.session(session).unwrap().unwrap();
     assert_eq!(world.kv.packs_of_session(&closed).unwrap().len(), 1);
 }
@@ -180,7 +180,7 @@ fn commits_are_refused_after_a_deletion_and_repeat_themselves() {
     let outcome = outcome_of(world.ok(register(session, fence, 1)));
     assert!(
         matches!(outcome, PackOutcome::Refused(r) if r.kind == ErrorKind::Conflict),
-        "deleted for ever"
+        "a deleted pack cannot be registered again"
     );
     world.refused(ErrorKind::Conflict, commit(session, fence, as_of));
     let done = world.ok(commit(session, fence, world.index));
@@ -203,12 +203,12 @@ fn commits_are_refused_after_a_deletion_and_repeat_themselves() {
 fn what_the_catalog_holds_decides_how_a_backup_ended() {
     let mut world = World::new();
     let job = |world: &World, n: u8| world.kv.job(JobId([n; 16])).unwrap().unwrap();
-    // Claims success, committed nothing.
+    // The agent reports success but committed nothing.
     world.session(1);
     world.ok(finish(JobId([1; 16]), JobState::Succeeded));
     assert_eq!(job(&world, 1).state, JobState::Failed);
     assert!(world.kv.open_sessions().unwrap().is_empty());
-    // Committed, then lost: it is not run again.
+    // The agent commits and is then lost. The backup is not repeated.
     let (session, fence, id) = world.session(2);
     world.ok(commit(session, fence, world.index));
     world.ok(Command::LoseJob {
@@ -217,7 +217,7 @@ fn what_the_catalog_holds_decides_how_a_backup_ended() {
         reason: "gone".into(),
     });
     assert_eq!(job(&world, 2).state, JobState::Succeeded);
-    // Interrupted before: queued again, a dozen times at most.
+    // A backup that is interrupted before its commit is queued again, for at most 12 attempts.
     let (_, _, id) = world.session(3);
     for attempt in 1..=12 {
         if attempt > 1 {
@@ -247,13 +247,13 @@ fn what_the_catalog_holds_decides_how_a_backup_ended() {
             assert_eq!(
                 job.not_before > now,
                 attempt > 1,
-                "at once after the first interruption"
+                "only the first retry is immediate"
             );
         }
     }
     assert_eq!(job(&world, 3).state, JobState::Failed);
     assert!(world.kv.active_jobs(None).unwrap().is_empty());
-    // A restore does not begin again by itself.
+    // A restore is not restarted automatically.
     let spec = crate::model::RestoreSpec {
         snapshot: SnapshotId([2; 16]),
         target: "/srv/back".into(),

@@ -1,7 +1,9 @@
-//! Packs that a garbage collection is about to delete: nothing new relies on them, while what is read from them still can be.
+//! Tracks condemned packs, which garbage collection is about to delete. New snapshots may not rely on them, but they
+//! can still be read.
 //!
-//! **Architecture invariant.** The index knows of a verdict before the catalog does: a commit check whose entry comes after the verdict's
-//! has then not counted on the pack. Both happen under [`ChunkIndex::verdict`], as does taking a pack off.
+//! **Architecture invariant.** A pack is condemned in the index before it is condemned in the catalog. A commit check
+//! whose log entry follows the condemnation has therefore not relied on the pack. Both steps run under
+//! [`ChunkIndex::verdict`], as does sparing a pack.
 
 use super::ChunkIndex;
 use crate::error::Result;
@@ -10,15 +12,15 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
 impl ChunkIndex {
-    /// Keeps other verdicts out.
+    /// Takes the lock that serialises condemning and sparing packs.
     pub async fn verdict(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.verdicts).lock_owned().await
     }
 
-    /// From now on these packs are as good as absent to [`Self::contains`], and the last that [`Self::locate`] names.
+    /// Condemns packs: [`Self::contains`] ignores them, and [`Self::locate`] lists them last.
     ///
     /// # Errors
-    /// As [`Self::contains`].
+    /// As for [`Self::contains`].
     pub fn condemn(&self, packs: &[PackId]) -> Result<()> {
         let _changing = self.changing.lock();
         let numbers = self.numbers(packs)?;
@@ -26,10 +28,10 @@ impl ChunkIndex {
         Ok(())
     }
 
-    /// These packs stay.
+    /// Lifts the condemnation of these packs.
     ///
     /// # Errors
-    /// As [`Self::contains`].
+    /// As for [`Self::contains`].
     pub fn spare(&self, packs: &[PackId]) -> Result<()> {
         let _changing = self.changing.lock();
         let numbers = self.numbers(packs)?;

@@ -1,5 +1,5 @@
-//! Damaged packs in the index: nothing new relies on them, and they are read only where there is no other place. The catalog
-//! says which they are ([`super::sync`]); readers say at which packs they met something odd.
+//! Tracks damaged packs. New snapshots may not rely on them, and they are read only if a chunk has no other location.
+//! The catalog determines which packs are damaged ([`super::sync`]); readers report suspected ones for verification.
 
 use super::ChunkIndex;
 use crate::error::Result;
@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
 use tokio::sync::Notify;
 
-/// What the index knows of damage.
+/// The packs that are known or suspected to be damaged.
 #[derive(Default)]
 pub(super) struct Damaged {
     packs: Mutex<HashSet<PackId>>,
-    /// Packs that are to be looked at.
+    /// Packs that are queued for verification.
     suspected: Mutex<BTreeSet<PackId>>,
     changed: Notify,
 }
@@ -31,10 +31,10 @@ impl Damaged {
 }
 
 impl ChunkIndex {
-    /// From now on these packs are as good as absent to [`Self::contains`], and the last that [`Self::locate`] names.
+    /// Marks packs as damaged: [`Self::contains`] ignores them, and [`Self::locate`] lists them last.
     ///
     /// # Errors
-    /// As [`Self::contains`].
+    /// As for [`Self::contains`].
     pub fn distrust(&self, packs: &[PackId]) -> Result<()> {
         let _changing = self.changing.lock();
         let numbers = self.numbers(packs)?;
@@ -43,10 +43,10 @@ impl ChunkIndex {
         Ok(())
     }
 
-    /// These packs are whole again.
+    /// Marks packs as intact again.
     ///
     /// # Errors
-    /// As [`Self::contains`].
+    /// As for [`Self::contains`].
     pub fn trust(&self, packs: &[PackId]) -> Result<()> {
         let _changing = self.changing.lock();
         let numbers = self.numbers(packs)?;
@@ -58,7 +58,8 @@ impl ChunkIndex {
         Ok(())
     }
 
-    /// Forgets which packs are damaged or condemned. Only between tenures: another leader may have changed both sets.
+    /// Clears the sets of damaged and condemned packs. Call this only between tenures, when another leader may have
+    /// changed both.
     pub fn clear_verdicts(&self) {
         self.damaged.packs.lock().clear();
         let mut live = self.live.write();
@@ -79,8 +80,8 @@ impl ChunkIndex {
         self.damaged.has(pack)
     }
 
-    /// A reader found something else than it should at a place that the index named: the pack is to be looked at. A verification
-    /// finds what is too much to remember.
+    /// Queues a pack for verification, because a reader found unexpected data at an indexed location. If the queue is
+    /// full, the pack is left for a full verification to find.
     pub fn suspect(&self, pack: PackId) {
         let mut suspected = self.damaged.suspected.lock();
         if suspected.len() < limits::SUSPECTED_PACKS_MAX && suspected.insert(pack) {
@@ -88,7 +89,7 @@ impl ChunkIndex {
         }
     }
 
-    /// The next pack that is to be looked at, once there is one.
+    /// Waits for the next pack that is queued for verification.
     pub async fn suspected(&self) -> PackId {
         loop {
             if let Some(pack) = self.damaged.suspected.lock().pop_first() {

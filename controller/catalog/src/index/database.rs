@@ -1,7 +1,7 @@
-//! The database below the index: fjall, an LSM tree, with its tables and how it is opened.
+//! The storage of the chunk index: a fjall LSM tree, its tables, and how it is opened.
 //!
-//! Why fjall: see "Chunk index" in `docs/benchmarks.md`. Nothing is synced per change: after a power cut the newest
-//! packs may be missing, together with their record, and are indexed again at the start.
+//! "Chunk index" in `docs/benchmarks.md` explains the choice of fjall. Changes are not synced individually. After a
+//! power cut the newest packs may be missing, together with their pack records, and are indexed again at startup.
 
 use super::rows::{self, Live, Row};
 use crate::{
@@ -20,11 +20,11 @@ use std::{
     path::Path,
 };
 
-/// Bounds of the index.
+/// Resource limits of the index.
 #[derive(Debug, Clone)]
 pub struct IndexOptions {
-    /// Bytes of blocks kept in memory. Filters, the index of blocks and memtables come on top:
-    /// about 60 MiB at 10 million chunks.
+    /// Size of the block cache in bytes. Filters, the block index and memtables need additional memory: about 60 MiB at
+    /// 10 million chunks.
     pub cache_bytes: u64,
 }
 
@@ -36,32 +36,32 @@ impl Default for IndexOptions {
     }
 }
 
-/// Written when damage was met while running: the next start does not trust the database.
+/// A marker file, written when corruption is detected at run time, that makes the next start rebuild the database.
 const DAMAGED: &str = "damaged";
-/// Layout of the tables; another one is rebuilt.
+/// The version of the table layout. A database with another version is rebuilt.
 const VERSION: u32 = 1;
-/// Rows gathered in memory before they are written out. Up to five such tables are held, each about twice as
-/// long in memory as its rows, before a writer has to wait.
+/// Size of a memtable before it is flushed. Up to five are held before a writer blocks, and each takes about twice the
+/// size of its rows in memory.
 const MEMTABLE_BYTES: u64 = 8 << 20;
-/// The least that fjall allows; bounds what is read again at a start.
+/// The smallest journal size that fjall allows. It bounds the replay at startup.
 const JOURNAL_BYTES: u64 = 64 << 20;
 
 pub(super) struct Database {
     db: Fjall,
-    /// All rows in one tree, told apart by their first byte. In a tree of their own the list of packs and
-    /// the chunks could be lost one without the other.
+    /// All tables share one tree, distinguished by the first byte of the key. In separate trees, the pack list and the
+    /// chunks could be lost independently.
     rows: Keyspace,
 }
 
-/// vault number, chunk id → places
+/// Table: vault number and chunk ID → locations.
 const CHUNK: u8 = rows::CHUNK;
-/// pack id → number
+/// Table: pack ID → pack number.
 const PACK: u8 = b'p';
-/// number → pack id
+/// Table: pack number → pack ID.
 const NUMBER: u8 = b'n';
-/// vault id → number
+/// Table: vault ID → vault number.
 const VAULT: u8 = b'v';
-/// name → number
+/// Table: metadata name → number.
 const META: u8 = b'm';
 
 fn key(table: u8, rest: &[u8]) -> Vec<u8> {
@@ -71,9 +71,10 @@ fn key(table: u8, rest: &[u8]) -> Vec<u8> {
     key
 }
 
-/// Opens the database; when that fails for any reason but a lack of rights or space, begins a new one.
+/// Opens the database. If that fails for a reason that a new database would not share, such as permissions or space,
+/// moves it aside and creates a new one.
 pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(Database, Live)> {
-    let why = if dir.join(DAMAGED).exists() {
+    let reason = if dir.join(DAMAGED).exists() {
         "damage was detected during the previous run".to_owned()
     } else {
         match catch_unwind(AssertUnwindSafe(|| open(dir, options))) {
@@ -85,7 +86,10 @@ pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(D
             Err(_) => "the database library panicked while opening it".to_owned(),
         }
     };
-    tracing::warn!(why, "moving the chunk index aside; rebuilding it from the packs");
+    tracing::warn!(
+        why = reason,
+        "moving the chunk index aside; rebuilding it from the packs"
+    );
     let aside = dir.with_extension("damaged");
     match fs::remove_dir_all(&aside) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(Error::io("remove", &aside, e)),
@@ -109,7 +113,7 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
         .max_journaling_size(JOURNAL_BYTES)
         .open()
         .map_err(|e| failed(dir, e))?;
-    // Keys are hashes: nothing in them compresses, and a hash index in each block finds them fastest.
+    // Keys are hashes, so they do not compress, and a hash index in each block gives the fastest lookups.
     let options = || {
         KeyspaceCreateOptions::default()
             .data_block_compression_policy(CompressionPolicy::disabled())
@@ -138,7 +142,7 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
     for item in database.rows.prefix([NUMBER]) {
         let key = item.key().map_err(|e| failed(dir, e))?;
         let number = number(&key[1..])?;
-        // Also bounds the memory that the numbers take: one bit for each that was given out.
+        // This check also bounds the size of the bitmap, which has one bit per assigned number.
         if number >= next {
             return Err(Error::corrupt(
                 "the chunk index",
@@ -150,7 +154,8 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
     Ok((database, live))
 }
 
-/// A full disk or a missing right is not damage; everything else that the database says of its files is.
+/// Converts a fjall error. A full disk or a missing permission is an I/O error; any other problem with the files is
+/// corruption.
 fn failed(dir: &Path, error: fjall::Error) -> Error {
     match error {
         fjall::Error::Io(source) if !is_damage(&source) => Error::io("use the chunk index", dir, source),
@@ -171,7 +176,7 @@ fn failed(dir: &Path, error: fjall::Error) -> Error {
     }
 }
 
-/// Errors at opening that a new, empty database would meet too.
+/// Whether opening a new, empty database would fail with this error too.
 fn is_in_the_way(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -183,7 +188,7 @@ fn is_in_the_way(error: &io::Error) -> bool {
     )
 }
 
-/// I/O errors that wrong bytes or missing files lead to.
+/// Whether an I/O error indicates corrupt or missing files.
 fn is_damage(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -248,7 +253,7 @@ impl Database {
         Ok(next)
     }
 
-    /// The number that the next pack gets. Numbers are never used again: old rows may still name them.
+    /// The number for the next pack. Numbers are never reused, because old rows may still refer to them.
     pub fn next_pack(&self) -> Result<u32> {
         Ok(self.meta_number("next-pack")?.unwrap_or(0))
     }
@@ -275,14 +280,14 @@ impl Database {
             .collect()
     }
 
-    /// The rows of one table behind a key, in order.
+    /// Iterates over one table in key order, starting after `after`.
     fn table(&self, table: u8, after: Option<Vec<u8>>) -> fjall::Iter {
         let from = after.map_or(Bound::Included(vec![table]), Bound::Excluded);
         self.rows
             .range::<Vec<u8>, _>((from, Bound::Excluded(vec![table + 1])))
     }
 
-    /// At most `limit` keys behind `after` whose rows satisfy a condition, in order.
+    /// Returns, in order, at most `limit` keys after `after` whose rows satisfy `condition`.
     pub fn keys_where(
         &self,
         after: Option<&[u8]>,
@@ -314,7 +319,7 @@ fn pack_id(bytes: &[u8]) -> Result<PackId> {
     PackId::try_from(bytes).map_err(|e| Error::corrupt("the chunk index", e.to_string()))
 }
 
-/// Changes that happen together or not at all.
+/// A set of changes that is committed atomically.
 pub(super) struct Batch<'a> {
     database: &'a Database,
     batch: fjall::OwnedWriteBatch,

@@ -1,27 +1,27 @@
-//! Rows of the index: a key per (vault, chunk), a list of places as its value; and which packs count.
-//! The form of rows is public for the fuzz targets (`integration/fuzz`).
+//! The row format of the chunk index (one key per vault and chunk, with a list of locations as its value), and the
+//! in-memory set of indexed packs. The format is public for the fuzz targets (`integration/fuzz`).
 
 use crate::error::{Error, Result};
 use holdfast_core::ChunkId;
 use std::collections::HashSet;
 
-/// One place of a chunk, by the index's own number of the pack.
+/// One location of a chunk. The pack is identified by its number in the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Row {
     /// The pack's number.
     pub pack: u32,
-    /// Where the blob begins in it.
+    /// The blob's offset in the pack.
     pub offset: u32,
-    /// Its length in bytes.
+    /// The blob's length in bytes.
     pub len: u32,
 }
 
 const ROW_LEN: usize = 12;
 
-/// First byte of these keys.
+/// The first byte of every chunk key.
 pub(super) const CHUNK: u8 = b'c';
 
-/// The key of a chunk's row: a vault's keys stand together, in the order of the ids.
+/// Builds a chunk's key. A vault's keys are contiguous and sorted by chunk ID.
 #[must_use]
 pub fn key(vault: u32, id: &ChunkId) -> Vec<u8> {
     let mut key = Vec::with_capacity(37);
@@ -31,7 +31,7 @@ pub fn key(vault: u32, id: &ChunkId) -> Vec<u8> {
     key
 }
 
-/// The value of a row.
+/// Encodes a chunk's locations as a value.
 #[must_use]
 pub fn encode(rows: &[Row]) -> Vec<u8> {
     let mut value = Vec::with_capacity(rows.len() * ROW_LEN);
@@ -43,10 +43,10 @@ pub fn encode(rows: &[Row]) -> Vec<u8> {
     value
 }
 
-/// Reads [`encode`].
+/// Decodes a value written by [`encode`].
 ///
 /// # Errors
-/// `Corrupt` when it is no list of whole places.
+/// `Corrupt` if its length is not a multiple of the row length.
 pub fn decode(value: &[u8]) -> Result<Vec<Row>> {
     let (rows, rest) = value.as_chunks::<ROW_LEN>();
     if !rest.is_empty() {
@@ -63,14 +63,14 @@ pub fn decode(value: &[u8]) -> Result<Vec<Row>> {
         .collect())
 }
 
-/// One bit for each pack number: whether the pack counts.
+/// A bitmap of the pack numbers that are currently in the index.
 #[derive(Debug, Default)]
 pub(super) struct Live {
     words: Vec<u64>,
     count: u64,
-    /// Those of damaged packs.
+    /// The numbers of damaged packs.
     pub damaged: HashSet<u32>,
-    /// Those of packs that a garbage collection is about to delete.
+    /// The numbers of packs that garbage collection is about to delete.
     pub condemned: HashSet<u32>,
 }
 
@@ -81,7 +81,7 @@ impl Live {
             .is_some_and(|word| word >> (number % 64) & 1 == 1)
     }
 
-    /// Whether something new may rely on the pack: it counts, and is neither known to be damaged nor condemned.
+    /// Whether new snapshots may rely on the pack: it is indexed, and neither damaged nor condemned.
     pub fn is_good(&self, number: u32) -> bool {
         let is_bad = |bad: &HashSet<u32>| !bad.is_empty() && bad.contains(&number);
         self.has(number) && !is_bad(&self.damaged) && !is_bad(&self.condemned)

@@ -1,4 +1,4 @@
-//! Brings the index to what the catalog says, reading no more of a pack than its directory.
+//! Synchronises the chunk index with the catalog, reading only the directory of each pack.
 
 use super::{ChunkIndex, IndexedPack};
 use crate::{
@@ -15,28 +15,30 @@ use holdfast_repo::{
 use holdfast_store::{ObjectName, Store};
 use std::sync::Arc;
 
-/// Packs whose directories are read and added together.
+/// Maximum number of packs per batch added to the index.
 const PACKS_AT_ONCE: usize = 64;
-/// Blobs added together, whatever the number of packs: bounds the batch.
+/// A batch is also added once it has this many blobs, which bounds its size.
 const BLOBS_AT_ONCE: usize = 128 * 1024;
 
-/// What was done.
+/// The result of a synchronisation.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct SyncReport {
     /// Packs added.
     pub indexed: u64,
-    /// Packs removed because the catalog does not know them any more.
+    /// Packs removed because they are no longer in the catalog.
     pub dropped: u64,
-    /// Packs that could not be read, and why; capped. They stay out of the index.
+    /// Packs that could not be read, with the errors; the list is capped. They are not indexed.
     pub failed: Vec<(PackId, String)>,
-    /// Their exact number.
+    /// The total number of packs that could not be read.
     pub failed_count: u64,
 }
 
-/// Indexes every registered pack that is missing and drops what is gone. Run before the node serves.
+/// Indexes every registered pack that is missing, and removes the packs that are no longer registered. Run this before
+/// the node starts serving.
 ///
 /// # Errors
-/// Those of the catalog, the index, and a store that is away. A single pack that cannot be read is reported instead.
+/// If the catalog or the index fails, or the store is unavailable. A single unreadable pack is listed in the report
+/// instead.
 pub async fn sync(index: &Arc<ChunkIndex>, view: &CatalogView, store: &dyn Store) -> Result<SyncReport> {
     let mut report = SyncReport {
         dropped: drop_gone(index, view).await?,
@@ -57,10 +59,10 @@ pub async fn sync(index: &Arc<ChunkIndex>, view: &CatalogView, store: &dyn Store
     Ok(report)
 }
 
-/// Indexes the packs that were registered after the entry `since`.
+/// Indexes the packs that were registered after log index `since`.
 ///
 /// # Errors
-/// As [`sync`].
+/// As for [`sync`].
 pub async fn add_since(
     index: &Arc<ChunkIndex>,
     view: &CatalogView,
@@ -141,7 +143,7 @@ async fn add_missing(
 pub async fn load_verdicts(index: &Arc<ChunkIndex>, view: &CatalogView) -> Result<()> {
     let damaged: Vec<PackId> = view.damaged_packs(None)?.iter().map(|damage| damage.id).collect();
     index.blocking(move |index| index.distrust(&damaged)).await?;
-    // Of a collection that broke off: whoever ends it spares them.
+    // Left by an interrupted collection. They are spared when that run is ended.
     let condemned = view.condemned_packs()?;
     index.blocking(move |index| index.condemn(&condemned)).await
 }
@@ -152,10 +154,10 @@ async fn add(index: &Arc<ChunkIndex>, packs: Vec<IndexedPack>) -> Result<u64> {
     Ok(count)
 }
 
-/// Removes from the index what the catalog does not know (any more); returns how many packs that were.
+/// Removes the packs that are not in the catalog from the index, and returns their number.
 ///
 /// # Errors
-/// Those of the catalog and the index.
+/// If the catalog or the index fails.
 pub async fn drop_gone(index: &Arc<ChunkIndex>, view: &CatalogView) -> Result<u64> {
     let mut after = None;
     let mut dropped = 0;
@@ -167,23 +169,24 @@ pub async fn drop_gone(index: &Arc<ChunkIndex>, view: &CatalogView) -> Result<u6
             return Ok(dropped);
         };
         after = Some(*last);
-        let mut gone = Vec::new();
+        let mut unregistered = Vec::new();
         for pack in packs {
             if !view.pack_exists(pack)? {
-                gone.push(pack);
+                unregistered.push(pack);
             }
         }
-        dropped += gone.len() as u64;
-        if !gone.is_empty() {
-            index.blocking(move |index| index.remove(&gone)).await?;
+        dropped += unregistered.len() as u64;
+        if !unregistered.is_empty() {
+            index.blocking(move |index| index.remove(&unregistered)).await?;
         }
     }
 }
 
-/// Reads what a pack holds: its trailer and directory, or, where these are damaged, the headers of its blobs.
+/// Reads the list of a pack's blobs from its directory, or from the blob headers if the trailer or directory is
+/// damaged.
 ///
 /// # Errors
-/// Those of the store; `Corrupt` when the pack is another vault's or another length.
+/// Those of the store, and `Corrupt` if the pack has the wrong vault or length.
 pub async fn read_pack(store: &dyn Store, id: PackId, vault: VaultId, len: u64) -> Result<IndexedPack> {
     let directory = match read_directory(store, id, vault, len).await {
         Err(Error::Repo(error)) => {
@@ -201,7 +204,7 @@ pub async fn read_pack(store: &dyn Store, id: PackId, vault: VaultId, len: u64) 
 /// Reads a pack's directory with two or three small reads.
 ///
 /// # Errors
-/// Those of the store; `Repo` for damage.
+/// Those of the store, and `Repo` if the pack is damaged.
 pub async fn read_directory(
     store: &dyn Store,
     id: PackId,
@@ -209,14 +212,14 @@ pub async fn read_directory(
     len: u64,
 ) -> Result<PackDirectory> {
     let name = ObjectName::pack(&id);
-    let has = store
+    let stored_len = store
         .head(&name)
         .await?
         .ok_or_else(|| holdfast_store::StoreError::NotFound(name.clone()))?;
-    if has != len {
+    if stored_len != len {
         return Err(Error::corrupt(
             name.as_str(),
-            format!("it is {has} bytes long instead of {len}"),
+            format!("it is {stored_len} bytes long instead of {len}"),
         ));
     }
     let trailer_at = len
@@ -245,7 +248,7 @@ pub async fn read_directory(
     Ok(PackDirectory::decode(&bytes, trailer.directory_offset)?)
 }
 
-/// The part of a directory that the index keeps.
+/// Extracts the part of a pack directory that the index stores.
 #[must_use]
 pub fn indexed(id: PackId, vault: VaultId, directory: &PackDirectory) -> IndexedPack {
     let blobs = directory

@@ -53,9 +53,9 @@ fn finds_what_was_added_and_nothing_else_after_reopening_too() {
             "vaults do not see each other's chunks"
         );
         assert_eq!(known(&index, VaultId([9; 16]), 0..10), 0);
-        let places = index.locate(VAULT, &[id(7), id(5000)]).unwrap();
+        let locations = index.locate(VAULT, &[id(7), id(5000)]).unwrap();
         assert_eq!(
-            places,
+            locations,
             [
                 vec![Location {
                     pack: PackId([1; 32]),
@@ -69,7 +69,7 @@ fn finds_what_was_added_and_nothing_else_after_reopening_too() {
     }
 }
 
-/// The first index cannot be open beside the second; this closes it by replacing its database.
+/// Closes `index` by taking its database, then opens the directory again. Two instances cannot be open at once.
 fn open_again(dir: &TempDir, index: &ChunkIndex) -> ChunkIndex {
     index.database.write().take();
     open(dir)
@@ -97,8 +97,11 @@ fn one_pack_may_hold_a_chunk_twice_and_is_added_once() {
     twice.blobs.push((id(0), 900, 50));
     index.add(&[twice.clone(), twice.clone()]).unwrap();
     index.add(&[twice]).unwrap();
-    let places = index.locate(VAULT, &[id(0)]).unwrap();
-    assert_eq!(places[0].iter().map(|l| l.offset).collect::<Vec<_>>(), [0, 900]);
+    let locations = index.locate(VAULT, &[id(0)]).unwrap();
+    assert_eq!(
+        locations[0].iter().map(|l| l.offset).collect::<Vec<_>>(),
+        [0, 900]
+    );
     assert_eq!(index.pack_count(), 1);
 }
 
@@ -118,7 +121,7 @@ fn removed_packs_answer_nothing_before_and_after_the_sweep() {
     assert_eq!(known(&index, VAULT, 0..20_000), 10_000);
     let index = open_again(&dir, &index);
     assert_eq!(known(&index, VAULT, 0..20_000), 10_000);
-    // A number is not given out again: rows of the old pack must not come back to life.
+    // Pack numbers are not reused, so the old pack's rows must not become valid again.
     index.add(&[pack(3, VAULT, 20_000..20_001)]).unwrap();
     assert_eq!(known(&index, VAULT, 0..5_000), 0);
 }
@@ -135,8 +138,8 @@ fn damaged_packs_are_relied_on_for_nothing_and_named_last() {
     index.add(&[pack(3, VAULT, 20..30)]).unwrap();
     assert_eq!(known(&index, VAULT, 0..30), 10);
     let packs = |n| -> Vec<u8> {
-        let places = index.locate(VAULT, &[id(n)]).unwrap().remove(0);
-        places.iter().map(|place| place.pack.0[0]).collect()
+        let locations = index.locate(VAULT, &[id(n)]).unwrap().remove(0);
+        locations.iter().map(|location| location.pack.0[0]).collect()
     };
     assert_eq!((packs(0), packs(7), packs(20)), (vec![1], vec![2, 1], vec![3]));
     index.trust(&[PackId([1; 32]), PackId([3; 32])]).unwrap();
@@ -205,7 +208,7 @@ fn numbers_that_were_never_given_out_are_damage() {
     index
         .writing(|database| {
             let mut batch = database.batch();
-            // It would take half a gigabyte of memory to remember that this one counts.
+            // A bitmap that includes this number would take half a gigabyte.
             batch.put_pack(PackId([9; 32]), u32::MAX);
             batch.commit()
         })
@@ -226,7 +229,7 @@ fn numbers_that_were_never_given_out_are_damage() {
     assert_eq!(
         known(&index, OTHER, 0..10),
         0,
-        "another vault's number is not taken"
+        "another vault's number is not reused"
     );
 }
 
@@ -248,8 +251,8 @@ fn a_failed_write_does_not_need_a_restart() {
     assert_eq!(known(&index, VAULT, 0..30), 20);
 }
 
-/// What a power cut may leave of files that nobody synced. The start may lose packs, which are then indexed again;
-/// it must not say that it has a pack of which chunks are gone.
+/// Simulates what a power cut may leave of unsynced files. The index may lose whole packs, which are then indexed
+/// again, but must never list a pack whose chunks are missing.
 #[test]
 fn a_lost_or_cut_file_never_leaves_a_pack_without_its_chunks() {
     let dir = tempfile::tempdir().unwrap();

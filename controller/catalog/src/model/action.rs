@@ -49,7 +49,7 @@ pub enum Action {
         /// Promote even if the old primary may accept writes.
         force: bool,
     },
-    /// Reports what the given steps lack, as findings. Changes nothing.
+    /// Reports the missing prerequisites of the given steps as findings. Changes nothing.
     Preflight {
         /// The steps that would run on the job's agent, in order.
         steps: Vec<Requirement>,
@@ -77,13 +77,13 @@ impl ActionSpec {
 }
 
 impl Action {
-    /// Whether it may be repeated after an interruption without a person's decision.
+    /// Whether the action may be repeated automatically after an interruption.
     #[must_use]
     pub fn is_repeatable(&self) -> bool {
         matches!(self, Self::Check { .. } | Self::Preflight { .. })
     }
 
-    /// The snapshot that it reads.
+    /// The snapshot that the action reads.
     #[must_use]
     pub fn snapshot(&self) -> Option<SnapshotId> {
         match self {

@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 /// The history of a source, and its anomalies that need a decision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anomalies {
-    /// What the source normally contains.
+    /// Measurements of what the source normally contains.
     pub history: History,
-    /// Oldest first.
+    /// The unresolved anomalies, oldest first.
     pub incidents: Vec<Incident>,
 }
 
 /// An anomaly that was not accepted, and whose data has not returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incident {
-    /// What the first suspect snapshot showed.
+    /// The anomaly of the first suspect snapshot.
     pub anomaly: Anomaly,
     /// When that snapshot finished.
     pub since: UnixMillis,
@@ -24,10 +24,10 @@ pub struct Incident {
     pub last_good: Option<SnapshotId>,
 }
 
-/// The request to assess a new snapshot.
+/// The input for comparing a new snapshot with its source's history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
-    /// What the agent measured.
+    /// The agent's measurements.
     pub measures: Measures,
     /// The source's policy disables anomaly detection, so the snapshot starts a new history.
     pub is_exempt: bool,

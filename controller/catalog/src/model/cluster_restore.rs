@@ -1,10 +1,10 @@
-//! Restores of whole PostgreSQL backups: what is asked for, and what became of the cluster.
+//! The parameters and reports of jobs that restore a whole PostgreSQL cluster.
 
 use super::{Recovered, RecoverySpec};
 use holdfast_core::{SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// See `ClusterRestoreSpec` in types.proto; agents judge what it says.
+/// The parameters of a cluster restore, which the agent validates; see `ClusterRestoreSpec` in types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -23,7 +23,7 @@ pub struct ClusterRestoreSpec {
     pub start: bool,
 }
 
-/// See `ClusterReport` in types.proto.
+/// The result of a cluster restore; see `ClusterReport` in types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -44,7 +44,7 @@ pub struct ClusterReport {
     pub replayed: Option<ReplayedWal>,
 }
 
-/// See types.proto.
+/// How recent a restored cluster is after WAL replay; see types.proto.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -56,7 +56,7 @@ pub struct ReplayedWal {
     pub from_standby: bool,
 }
 
-/// See types.proto.
+/// A tablespace and the directory to which it was restored; see types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -68,7 +68,7 @@ pub struct RestoredTablespace {
     pub dir: String,
 }
 
-/// See types.proto.
+/// The WAL that a restored server replays when it starts; see types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -84,7 +84,7 @@ pub struct ClusterRecovery {
     pub left_aside: Vec<String>,
 }
 
-/// See types.proto.
+/// The state of the server that was started after the restore; see types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -96,7 +96,7 @@ pub struct StartedServer {
     pub log: String,
 }
 
-/// See types.proto.
+/// A block that had a checksum error when the cluster was backed up; see types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,

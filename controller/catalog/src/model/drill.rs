@@ -11,15 +11,15 @@ pub struct DrillRestoreSpec {
     pub plan: Name,
     /// A single name below the drill's directory.
     pub directory: String,
-    /// The snapshot.
+    /// The snapshot to restore.
     pub snapshot: SnapshotId,
-    /// Where PostgreSQL or Redis recovers to; none: the end of the backup.
+    /// The point to which PostgreSQL or Redis recovers; `None` for the end of the backup.
     pub recovery: Option<RecoverySpec>,
     /// Restore only these files.
     pub paths: Vec<String>,
-    /// Restore the contents of this snapshot path directly into the target; empty: none.
+    /// The snapshot path whose contents are restored directly into the target; empty if none is stripped.
     pub strip_prefix: String,
-    /// For a dump, the JSON that selects and renames databases; empty: load all.
+    /// For a dump, the JSON that selects and renames databases; empty to load all.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub options: String,
     /// Read only this secondary store.
@@ -29,8 +29,8 @@ pub struct DrillRestoreSpec {
 /// The part of the backups that a secondary store holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreContents {
-    /// The store.
+    /// The store's name.
     pub name: Name,
-    /// It holds the snapshots and the WAL from before this time.
+    /// The store holds the snapshots and the WAL from before this time.
     pub before: UnixMillis,
 }

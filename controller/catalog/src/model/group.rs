@@ -17,7 +17,7 @@ pub struct GroupSpec {
     pub members: Vec<SourceRef>,
     /// The policy that schedules and expires its runs.
     pub policy: Option<Name>,
-    /// Longest time from the start of a good run's first snapshot to the end of its last.
+    /// Maximum time from the start of a run's first snapshot to the end of its last. A run that exceeds it fails.
     pub max_spread_ms: u64,
 }
 
@@ -30,13 +30,13 @@ pub struct Group {
     pub created_at: UnixMillis,
     /// When its settings last changed.
     pub changed_at: UnixMillis,
-    /// When it got its policy.
+    /// When its policy was assigned.
     pub assigned_at: UnixMillis,
-    /// The time for which its last scheduled run was planned; initially `assigned_at`.
+    /// The scheduled time of its last scheduled run; initially `assigned_at`.
     pub planned: UnixMillis,
     /// How often that run has failed.
     pub failures: u32,
-    /// When it last failed; 0 = it has not.
+    /// When that run last failed; 0 = never.
     pub failed_at: UnixMillis,
     /// The number of the last run that ended.
     pub last_number: u64,
@@ -45,13 +45,13 @@ pub struct Group {
 }
 
 impl Group {
-    /// `group/NAME`: the requester of its jobs, and its name in a policy's `spread`.
+    /// Returns `group/NAME`, which is the requester of the group's jobs and its name in a policy's `spread`.
     #[must_use]
     pub fn label(&self) -> String {
         format!("{LABEL}{}", self.spec.name)
     }
 
-    /// The group that a label names.
+    /// Extracts the group name from a label.
     #[must_use]
     pub fn name_in(label: &str) -> Option<Name> {
         label.strip_prefix(LABEL)?.parse().ok()
@@ -69,7 +69,7 @@ pub struct GroupRunRef {
     pub created_at: UnixMillis,
 }
 
-/// How a run ended. Whether it can still be restored is a [`crate::query::groups::Condition`].
+/// The recorded state of a run. Whether it can still be restored is a [`crate::query::groups::Condition`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupRunState {
@@ -88,19 +88,19 @@ pub enum GroupRunState {
 pub struct GroupRun {
     /// The group.
     pub group: Name,
-    /// Counts from 1.
+    /// The run's number, from 1.
     pub number: u64,
     /// When it was requested.
     pub created_at: UnixMillis,
     /// Who requested it, as in audit records; none for a scheduled run.
     pub requested_by: Option<String>,
-    /// The group's spread at that time.
+    /// The group's maximum spread at that time.
     pub max_spread_ms: u64,
     /// The group's members at that time, in backup order.
     pub members: Vec<RunMember>,
-    /// How it ended.
+    /// The run's state.
     pub state: GroupRunState,
-    /// Why it is not good; otherwise empty.
+    /// Why the run did not succeed; otherwise empty.
     pub error: String,
     /// When the current member's turn began.
     pub turn_at: UnixMillis,
@@ -126,7 +126,7 @@ pub struct RunMember {
 }
 
 impl RunMember {
-    /// Whether its turn is over.
+    /// Whether the member's turn has ended.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.snapshot.is_some() || self.error.is_some()
@@ -134,7 +134,7 @@ impl RunMember {
 }
 
 impl GroupRun {
-    /// Its identity.
+    /// Returns the reference that identifies this run.
     #[must_use]
     pub fn id(&self) -> GroupRunRef {
         GroupRunRef {
@@ -159,13 +159,16 @@ impl GroupRun {
 
 /// A change to a group or its runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "fields are documented at the records that they fill")]
+#[allow(
+    missing_docs,
+    reason = "the fields are documented in the corresponding records"
+)]
 pub enum GroupChange {
     /// Creates or changes a group. A run in progress keeps its members.
     Put(GroupSpec),
     /// Deletes a group. Its runs remain, and no longer expire.
     Delete { name: Name },
-    /// Starts a run: the one planned for that time, or a manual one.
+    /// Starts the run that is scheduled for `planned`, or a manual one.
     Start { name: Name, planned: Option<UnixMillis> },
     /// Queues the backup of the member whose turn it is.
     Queue {
@@ -180,7 +183,7 @@ pub enum GroupChange {
         source: SourceRef,
         reason: String,
     },
-    /// Deletes all snapshots of some runs. Refused if anything that the decision rests on has changed.
+    /// Deletes all snapshots of some runs. Refused if any input of the retention decision has changed.
     Expire {
         name: Name,
         runs: Vec<GroupRunRef>,
@@ -190,8 +193,8 @@ pub enum GroupChange {
         histories: Vec<(SourceRef, [u8; 32])>,
         undo_ms: u64,
     },
-    /// Creates a group from a copy of an earlier catalog, unless it exists.
+    /// Creates a group from an earlier catalog backup, unless it exists.
     Import(GroupSpec),
-    /// Adds a run from such a copy, unless it is known or none of its snapshots is.
+    /// Adds a run from an earlier catalog backup, unless the run already exists or none of its snapshots does.
     ImportRun(Box<GroupRun>),
 }

@@ -1,15 +1,16 @@
-//! Records of journals: what changed after a source's snapshots.
+//! Records of journals, which archive the changes that follow a source's snapshots.
 
 use super::{ExpiredRanges, Now, WalRange, is_zero};
 use holdfast_core::Generation;
 use holdfast_core::{Name, SessionId, SnapshotId, SourceRef, StreamRange, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 
-/// Digits of a WAL segment's name, and of the timeline that it begins with.
+/// The number of digits in a WAL segment's name, and in the timeline ID at its start.
 const SEGMENT_LEN: usize = 24;
 const TIMELINE_LEN: usize = 8;
 
-/// The segment in the name of a file of WAL: of itself, a part or a label of it. None of a timeline's history.
+/// Returns the segment name in the name of a WAL segment, partial segment or backup label file. Returns `None` for a
+/// timeline history file.
 #[must_use]
 pub fn segment_of(name: &str) -> Option<&str> {
     let segment = name.get(..SEGMENT_LEN)?;
@@ -18,67 +19,70 @@ pub fn segment_of(name: &str) -> Option<&str> {
     (segment.bytes().all(is_digit) && is_end).then_some(segment)
 }
 
-/// A source's journal: files that are kept under their names and never change.
+/// A source's journal: a set of immutable files, addressed by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
-    /// The cluster whose WAL it holds. Files of another one are refused. 0 after a reset, until one is bound.
+    /// The PostgreSQL cluster whose WAL the journal holds. Files of other clusters are refused. 0 after a reset, until
+    /// a cluster is bound.
     pub system_id: u64,
-    /// The number that the next page gets; 1 for the first.
+    /// The number of the next page; 1 for the first.
     pub next_page: u64,
     /// Hash of the last page's root object; zeros before the first.
     pub last_root: [u8; 32],
-    /// Files with a name of their own.
+    /// The number of distinct file names.
     pub files: u64,
-    /// Their bytes.
+    /// The total size of those files in bytes.
     pub bytes: u64,
-    /// The file that was kept last.
+    /// The name of the file that was stored last.
     pub last_file: String,
-    /// When that was.
+    /// When that file was stored.
     pub last_at: UnixMillis,
-    /// Files whose name had another content already.
+    /// The number of files that arrived under an existing name with different content.
     pub divergent: u64,
     /// The session that may append.
     pub open_session: Option<SessionId>,
-    /// Agents that may have told their server of WAL that is not here yet. A record stays until that very agent takes it back.
+    /// The spools of agents that may have acknowledged WAL to their server that is not yet in the journal. A record is
+    /// kept until its agent removes it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tails: Vec<Tail>,
-    /// What a policy took out, for each timeline. A file in there that is asked for was not missing: nobody takes it for the end.
+    /// The segments that retention has deleted, one range per timeline. This prevents a deleted file from being
+    /// mistaken for the end of the archive.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pruned: Vec<WalRange>,
-    /// Sessions of further members that may append beside `open_session`: one of each agent.
+    /// Sessions of other members that may append in addition to `open_session`, one per agent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_sessions: Vec<SessionId>,
-    /// The file with which the last series of refusals began.
+    /// The first file of the most recent series of refusals.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<RefusedFile>,
     /// The range entries that retention has deleted. WAL is recorded in `pruned` instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expired: Option<ExpiredRanges>,
-    /// When its source was deleted. Applying the source again during the undo period keeps the journal.
+    /// When the source was deleted. Applying the source again during the undo period keeps the journal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted: Option<Now>,
 }
 
-/// A file whose name had another content already.
+/// A file that was refused because its name already had different content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedFile {
-    /// Its name.
+    /// The file name.
     pub name: String,
-    /// When it was handed in.
+    /// When the file was submitted.
     pub at: UnixMillis,
 }
 
-/// A journal that a reset has closed. The record goes with its last file.
+/// A journal that a reset has closed. The record is removed with its last file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedJournal {
-    /// What it holds.
+    /// The journal's state.
     pub journal: Journal,
     /// When it was closed.
     pub closed_at: UnixMillis,
 }
 
 impl Journal {
-    /// One that holds nothing yet.
+    /// Creates an empty journal.
     #[must_use]
     pub fn new(system_id: u64) -> Self {
         Self {
@@ -100,7 +104,7 @@ impl Journal {
         }
     }
 
-    /// An empty one of that generation, bound to no cluster.
+    /// Creates an empty journal of that generation, bound to no cluster.
     #[must_use]
     pub fn unbound(generation: Generation) -> Self {
         Self {
@@ -109,19 +113,19 @@ impl Journal {
         }
     }
 
-    /// How often the source's journal was reset before this one began.
+    /// The number of times the source's journal was reset before this one began.
     #[must_use]
     pub fn generation(&self) -> Generation {
         Generation::of_page(self.next_page)
     }
 
-    /// How many pages were appended to it.
+    /// The number of pages that were appended.
     #[must_use]
     pub fn pages(&self) -> u64 {
         self.next_page.saturating_sub(self.generation().first_page())
     }
 
-    /// Whether a policy took the file of that name out.
+    /// Whether retention has deleted the file with that name.
     #[must_use]
     pub fn is_pruned(&self, name: &str) -> bool {
         let Some(segment) = segment_of(name) else {
@@ -132,11 +136,11 @@ impl Journal {
         pruned.any(|range| range.first.as_str() <= segment && segment <= range.last.as_str())
     }
 
-    /// Notes that a policy takes the file of that name out.
+    /// Records that retention deletes the file with that name.
     pub fn prune(&mut self, name: &str) {
         let Some(segment) = segment_of(name) else { return };
-        let of_timeline = |range: &&mut WalRange| range.first[..TIMELINE_LEN] == segment[..TIMELINE_LEN];
-        match self.pruned.iter_mut().find(of_timeline) {
+        let same_timeline = |range: &&mut WalRange| range.first[..TIMELINE_LEN] == segment[..TIMELINE_LEN];
+        match self.pruned.iter_mut().find(same_timeline) {
             Some(range) if segment < range.first.as_str() => segment.clone_into(&mut range.first),
             Some(range) if segment > range.last.as_str() => segment.clone_into(&mut range.last),
             Some(_) => {}
@@ -158,7 +162,7 @@ impl Journal {
         });
     }
 
-    /// Sessions that may append, one of each agent.
+    /// The sessions that may append, one per agent.
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.open_session.iter().chain(&self.more_sessions).copied()
     }
@@ -171,7 +175,7 @@ impl Journal {
         }
     }
 
-    /// Removes a session; whether it was one of the journal's.
+    /// Removes a session, and returns whether it belonged to this journal.
     pub fn remove_session(&mut self, session: SessionId) -> bool {
         let before = self.more_sessions.len();
         self.more_sessions.retain(|other| *other != session);
@@ -183,77 +187,77 @@ impl Journal {
     }
 }
 
-/// An agent's spool that may hold WAL of a source.
+/// Records that an agent's spool may hold WAL of a source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tail {
-    /// Whose.
+    /// The agent that owns the spool.
     pub agent: Name,
-    /// Which host of that name: a spool that is opened by another one does not replace this one.
+    /// The agent's incarnation. A spool that another incarnation opens does not replace this one.
     pub incarnation: u32,
-    /// Drawn by the agent each time that it opens it.
+    /// An ID that the agent generates each time it opens the spool.
     pub mark: [u8; 16],
-    /// When that was.
+    /// When the spool was registered.
     pub opened_at: UnixMillis,
 }
 
-/// A page of a journal: files that were handed in together, listed by one root object.
+/// A page of a journal: files that were submitted together and are listed by one root object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalPage {
-    /// The page.
+    /// The page's ID.
     pub id: SnapshotId,
-    /// Of which source.
+    /// The source to which the page belongs.
     pub source: SourceRef,
-    /// Where its content lies.
+    /// The vault that stores its content.
     pub vault: VaultId,
-    /// 1, 2, 3 … of this source.
+    /// The page's number within the source, from 1.
     pub number: u64,
     /// BLAKE3 of the root object.
     pub root_hash: [u8; 32],
     /// Length of the root object in bytes.
     pub root_len: u64,
-    /// When it was appended.
+    /// When the page was appended.
     pub at: UnixMillis,
-    /// What became of each of its files, in order.
+    /// The outcome of each of its files, in order.
     pub outcomes: Vec<JournalOutcome>,
 }
 
-/// What became of a file that was handed in.
+/// The outcome of submitting a file to a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JournalOutcome {
-    /// It is kept under its name from now on.
+    /// The file was new and is now stored under its name.
     Kept,
-    /// It was there with the same content.
+    /// The file already existed with the same content.
     There,
-    /// Its name has another content: what was handed in is kept beside it, and is not what readers get.
+    /// The name already has different content. The new content is stored as well, but readers get the original.
     Divergent,
 }
 
 /// A file of a journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalFile {
-    /// Its name, without any directory.
+    /// The file name, without a directory.
     pub name: String,
-    /// Bytes.
+    /// Size in bytes.
     pub len: u64,
     /// Keyed hash of its content, from the agent.
     pub content: [u8; 32],
     /// The page that lists it.
     pub page: SnapshotId,
-    /// When it was kept.
+    /// When the file was stored.
     pub at: UnixMillis,
-    /// Other contents that were handed in under this name, capped; the journal counts all.
+    /// Different contents that were submitted under this name. The list is capped, but the journal counts all of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub divergent: Vec<Divergent>,
-    /// When its server last wrote to it; 0 where that is not known.
+    /// When the server last wrote to the file; 0 if unknown.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub written_at: UnixMillis,
 }
 
-/// A content whose name was taken.
+/// Different content that was submitted under an existing name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Divergent {
-    /// Its keyed hash.
+    /// Keyed hash of the content.
     pub content: [u8; 32],
     /// The page that lists it.
     pub page: SnapshotId,

@@ -1,53 +1,53 @@
-//! Packs, and what holds them.
+//! Records of packs, stores, garbage collection runs and clock jumps.
 
 use holdfast_core::{Name, PackId, SessionId, StoreId, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 
-/// A pack whose bytes are on disk.
+/// A pack that is stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pack {
-    /// The pack.
+    /// The pack's ID.
     pub id: PackId,
-    /// Whose.
+    /// The pack's vault.
     pub vault: VaultId,
-    /// Bytes.
+    /// Size in bytes.
     pub len: u64,
-    /// The session that brought it; none for packs that gc rewrote.
+    /// The session that uploaded the pack; `None` if garbage collection wrote it.
     pub session: Option<SessionId>,
-    /// Index of the entry that registered it.
+    /// Index of the entry that registered the pack.
     pub registered_index: u64,
-    /// When that was.
+    /// When the pack was registered.
     pub registered_at: UnixMillis,
 }
 
-/// A place that holds packs.
+/// A store that holds packs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Store {
-    /// The store.
+    /// The store's ID.
     pub id: StoreId,
-    /// The site it belongs to.
+    /// The store's site.
     pub site: Name,
-    /// Where it is, on the node that serves it.
+    /// The store's path on the node that serves it.
     pub path: String,
 }
 
-/// Catalog time leapt ahead from one entry to the next.
+/// A forward jump of catalog time between two consecutive entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockLeap {
-    /// The last time before.
+    /// The last time before the jump.
     pub from: UnixMillis,
-    /// The first one after.
+    /// The first time after the jump.
     pub to: UnixMillis,
 }
 
-/// A garbage collection that runs.
+/// The garbage collection in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcRun {
-    /// Index of the entry that began it; its later commands must show it.
+    /// Index of the entry that started it. Its later commands must present this.
     pub fence: u64,
-    /// When it began.
+    /// When it started.
     pub started_at: UnixMillis,
-    /// Backups and journals go on meanwhile. Of other ones none opens a session.
+    /// Whether backups and journal appends continue during the collection. Otherwise no session can be opened.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_beside: bool,
 }

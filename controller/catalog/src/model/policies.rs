@@ -1,119 +1,122 @@
-//! Policies, and what became of the runs that they plan.
+//! Records of policies and of scheduled work: backups, retention of deleted agents, free space, alerts and scrubbing.
 
 use super::Now;
 use holdfast_core::{Name, UnixMillis};
 use holdfast_policy::Usual;
 use serde::{Deserialize, Serialize};
 
-/// A policy.
+/// A policy as it was applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRecord {
-    /// Its name.
+    /// The policy's name.
     pub name: Name,
     /// Its settings, as JSON; see `holdfast_policy::Policy`.
     pub document: String,
-    /// The time zone of the controller that took it, for where it names none.
+    /// The time zone of the controller that accepted the policy. It is used if the document specifies none.
     pub time_zone: String,
     /// When it was first applied.
     pub created_at: UnixMillis,
     /// When it last changed.
     pub changed_at: UnixMillis,
-    /// When its schedule did: runs that were planned before count for nothing.
+    /// When its schedule last changed. Runs that were scheduled before then are ignored.
     #[serde(default)]
     pub schedule_at: UnixMillis,
 }
 
-/// By which policy a source is backed up. A record of its own: programs that do not know it leave it alone when they write the source.
+/// The policy of a source and the state of its schedule. This is a separate record, so that older versions preserve it
+/// when they write the source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourcePlan {
-    /// The policy.
+    /// The policy's name.
     pub policy: Name,
-    /// When the source got it.
+    /// When the policy was assigned to the source.
     pub assigned_at: UnixMillis,
-    /// For when its last run was planned; in the beginning, when the source got the policy.
+    /// The scheduled time of the last run; initially the time when the policy was assigned.
     pub planned: UnixMillis,
     /// How often that run has failed.
     pub failures: u32,
-    /// When it last did; 0 = it has not.
+    /// When that run last failed; 0 = never.
     pub failed_at: UnixMillis,
-    /// Why; empty when the last run did not fail.
+    /// The error of the last run; empty if it did not fail.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// Files of the last backup that had not lost most of them, and since when they are missing; see `holdfast_policy::Known`.
+    /// The file count of the last backup that had not lost most files, and since when they are missing; see
+    /// `holdfast_policy::FileCountBaseline`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_since: Option<UnixMillis>,
-    /// From when to when backups that had lost most files were meant to be so.
+    /// The period in which backups that had lost most files were accepted as intended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meant: Option<(UnixMillis, UnixMillis)>,
-    /// How much of it is new in each run.
+    /// The usual amount of new data per run.
     #[serde(default)]
     pub usual: Usual,
-    /// For when its last test restore was planned; 0 = none was.
+    /// The scheduled time of the last test restore; 0 = none was scheduled.
     #[serde(default)]
     pub tested: UnixMillis,
-    /// When a run last saved it, but for what could not be read; 0 = never since the source has a policy.
+    /// When a backup last saved all readable data; 0 = not since the source has had a policy.
     #[serde(default)]
     pub saved_at: UnixMillis,
-    /// When a run last saved everything, whoever asked for it; 0 = never since the source has a policy.
+    /// When a scheduled or manual backup last saved all data; 0 = not since the source has had a policy.
     pub whole_at: UnixMillis,
 }
 
-/// What a source's document says of its policy.
+/// The policy assignment in a source's document.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PolicyChange {
-    /// Nothing, and nothing changes: of entries from before there were policies.
+    /// Leaves the assignment unchanged. Used by entries that predate policies.
     #[default]
     Keep,
-    /// Nothing: a new source gets the standard, another one keeps what it has.
+    /// The document names no policy. A new source gets the standard one; an existing source keeps its own.
     Standard,
-    /// That it has none.
+    /// The source has no policy.
     None,
-    /// Which.
+    /// The source has the named policy.
     Is(Name),
 }
 
 impl PolicyChange {
-    /// Whether nothing changes.
+    /// Whether this is `Keep`.
     #[must_use]
     pub fn is_keep(&self) -> bool {
         *self == Self::Keep
     }
 }
 
-/// How long what policies took of a deleted host is kept.
+/// How long the scheduled backups of a deleted agent are retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retirement {
-    /// When that was decided.
+    /// When the period was set.
     pub at: Now,
-    /// Until when; 0 = for ever.
+    /// The end of the period; 0 = never.
     pub until: UnixMillis,
 }
 
 impl Retirement {
-    /// Whether that time has passed, by the date and by the count.
+    /// Whether the period has elapsed in both catalog time and counted time.
     #[must_use]
     pub fn is_over(self, now: Now) -> bool {
         self.until != 0 && now.since(self.at) >= self.until.saturating_sub(self.at.date)
     }
 }
 
-/// Free room of the stores, day by day.
+/// Daily samples of the stores' free space.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Room {
-    /// When, and how many bytes could be written then; oldest first.
+    /// The time and the free bytes of each sample, oldest first.
     pub days: Vec<(UnixMillis, u64)>,
 }
 
 impl Room {
-    /// Daily samples that a forecast needs.
+    /// Minimum number of daily samples for a forecast.
     const SAMPLES_MIN: usize = 7;
     /// No forecast is made if the newest sample is older than this.
     const SAMPLE_AGE_MAX_MS: u64 = 7 * 24 * 3600 * 1000;
 
-    /// In how many milliseconds `free` bytes are used up at the sampled rate; none if the store is not growing or the rate
-    /// is unknown. The rate does not depend on `free`, so this also serves for other disks that receive the same data.
+    /// Returns the milliseconds until `free` bytes are used up at the sampled rate, or `None` if the store is not
+    /// growing or the rate is unknown. The rate does not depend on `free`, so this also works for other disks that
+    /// receive the same data.
     #[must_use]
     pub fn time_to_fill(&self, free: u64, now: UnixMillis) -> Option<u64> {
         let ((first_at, first_free), (last_at, last_free)) = (*self.days.first()?, *self.days.last()?);
@@ -126,32 +129,32 @@ impl Room {
     }
 }
 
-/// Something that people were told of, so that they are told once, and again when it is over.
+/// An alert that has been sent. The record ensures that a problem is reported once, and again when it is resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Told {
-    /// Names it.
+    /// Identifies the problem.
     pub key: String,
-    /// What has it.
+    /// The object that has the problem.
     pub subject: String,
-    /// What was wrong.
+    /// A description of the problem.
     pub text: String,
-    /// Since when.
+    /// When the problem began.
     pub since: UnixMillis,
-    /// Over which channels; when there are none left, the record goes.
+    /// The channels that were notified. The record is removed when none is left.
     pub channels: Vec<Name>,
 }
 
-/// How far all stored data was read again.
+/// The progress of the scrub, which rereads all stored data in rounds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scrub {
-    /// Where this round goes on, as a page token of the list of packs; empty at its beginning.
+    /// The page token of the pack list at which this round continues; empty at its start.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
-    /// When it began.
+    /// When this round started.
     pub began_at: UnixMillis,
-    /// Packs that it has read.
+    /// The number of packs read in this round.
     pub done: u64,
-    /// When the last whole round ended; 0 = none has.
+    /// When the last complete round finished; 0 = none has.
     pub finished_at: UnixMillis,
 }
 

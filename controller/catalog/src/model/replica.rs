@@ -1,57 +1,58 @@
-//! Stores that hold copies, and how far they are known to be filled.
+//! Records of secondary stores, and of how far copying to them has progressed.
 
 use holdfast_core::{Name, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId};
 use holdfast_store::OwnerStamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A store beside the primary one.
+/// A secondary store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaRecord {
-    /// Its name.
+    /// The store's name.
     pub name: Name,
-    /// What its marker says.
+    /// The ID in the store's marker.
     pub id: StoreId,
     /// Its settings, as JSON; see `holdfast_policy::StoreDocument`.
     pub document: String,
-    /// Stands for its content while it cannot be listed.
+    /// How far each vault has been copied. Used instead of the store's listing while that is unavailable.
     pub marks: BTreeMap<VaultId, Watermark>,
-    /// The last day, counted from 1970, whose share of it was read again.
+    /// The last day, counted from 1970, whose share of the store was scrubbed.
     pub scrubbed_day: u64,
-    /// All of it is locked at least until then; 0 where that is not known.
+    /// All objects are locked at least until this time; 0 if unknown.
     #[serde(default, skip_serializing_if = "super::is_zero")]
     pub locked_until: UnixMillis,
-    /// The last stamp for its owner file. It is recorded before the file is written.
+    /// The last stamp issued for the store's owner file. It is recorded before the file is written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamp: Option<OwnerStamp>,
-    /// When another controller with this cluster's identity was found to use it; 0 if never, or claimed since.
+    /// When another controller with this cluster's identity was found using the store; 0 if never, or if the store has
+    /// been claimed since.
     #[serde(default, skip_serializing_if = "super::is_zero")]
     pub contested_at: UnixMillis,
 }
 
-/// A moment up to which a store has all of a vault.
+/// The point up to which a store holds all data of a vault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermark {
-    /// It has the packs that were registered up to this entry.
+    /// The store holds the packs that were registered up to this entry.
     pub index: u64,
-    /// It has the snapshots and pages from before this time.
+    /// The store holds the snapshots and pages from before this time.
     pub time: UnixMillis,
 }
 
-/// Data of a source was acknowledged without a site that its policy names in `after`.
+/// Records that a source's data was acknowledged before it reached a site that its policy requires in `after`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Degraded {
-    /// The site.
+    /// The site that lacks the data.
     pub site: Name,
     /// The source.
     pub source: SourceRef,
-    /// Its vault.
+    /// The source's vault.
     pub vault: VaultId,
-    /// When that first happened.
+    /// When this first happened.
     pub since: UnixMillis,
 }
 
-/// A change of these records.
+/// A change to the records of secondary stores.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of the records")]
 pub enum ReplicaChange {
@@ -61,44 +62,44 @@ pub enum ReplicaChange {
         id: StoreId,
         document: String,
     },
-    /// Forgets a store; its content stays.
+    /// Removes a store's record. Its content is not deleted.
     Delete { name: Name },
-    /// Sets a watermark, or withdraws it.
+    /// Sets or removes a watermark.
     Mark {
         id: StoreId,
         vault: VaultId,
         mark: Option<Watermark>,
     },
-    /// Notes how far a store was read again.
+    /// Records the progress of a store's scrub.
     Scrubbed { id: StoreId, day: u64 },
-    /// For the audit trail: an operator confirmed deletions.
+    /// Records in the audit log that an operator confirmed deletions.
     Prune { name: Name },
-    /// All locks of a snapshot were read back.
+    /// Records that all object locks of a snapshot were verified.
     Protected { snapshot: SnapshotId, until: UnixMillis },
-    /// Notes an acknowledgement without a site.
+    /// Records that data was acknowledged before it reached a site.
     Degrade {
         site: Name,
         source: SourceRef,
         vault: VaultId,
     },
-    /// That site has caught up.
+    /// Records that the site has caught up.
     CaughtUp { site: Name, source: SourceRef },
-    /// An operator made this cluster the store's only owner.
+    /// Records that an operator made this cluster the store's only owner.
     Claim { name: Name },
-    /// All locks were renewed under this document, and read back.
+    /// Records that all object locks were renewed under this document and verified.
     Locked {
         id: StoreId,
         document: String,
         until: UnixMillis,
     },
-    /// These objects of a store are damaged, or not any more.
+    /// Marks objects of a store as damaged, or as intact again.
     Damage {
         id: StoreId,
         objects: Vec<String>,
         is_damaged: bool,
     },
-    /// This stamp is about to be written to the owner file.
+    /// Records a stamp that is about to be written to the owner file.
     Stamp { id: StoreId, stamp: OwnerStamp },
-    /// The owner file has a stamp that this catalog did not issue.
+    /// Records that the owner file has a stamp that this catalog did not issue.
     Contested { id: StoreId },
 }

@@ -1,40 +1,40 @@
-//! The order for a restore of files by an agent.
+//! The parameters of a job in which an agent restores files.
 
 use holdfast_core::SnapshotId;
 use serde::{Deserialize, Serialize};
 
-/// What to restore where.
+/// The files to restore, and their destination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreSpec {
-    /// Which snapshot.
+    /// The snapshot to restore from.
     pub snapshot: SnapshotId,
     /// Absolute directory on the agent's host.
     pub target: String,
-    /// Only these paths; empty: everything.
+    /// The paths to restore; empty for all.
     pub paths: Vec<String>,
-    /// A target that is not empty is allowed.
+    /// Allow a target that is not empty.
     pub in_place: bool,
-    /// Owners by their numbers.
+    /// Restore ownership by numeric UID and GID.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub numeric_owner: bool,
-    /// What an agent must know of, or refuse the job.
+    /// Additional options. An agent that does not support them must refuse the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options: Option<RestoreOptions>,
 }
 
-/// How it deals with what is there.
+/// Options of a file restore, mostly about existing files in the target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreOptions {
-    /// Only the plan.
+    /// Only report the restore plan.
     pub dry_run: bool,
-    /// What changed since the snapshot stays.
+    /// Keep files that have changed since the snapshot.
     pub keep_newer: bool,
-    /// All that is there stays.
+    /// Keep all existing files.
     pub only_missing: bool,
-    /// Large files are written over.
+    /// Overwrite large files in place.
     pub overwrite: bool,
-    /// Begins also where there seems to be no room.
+    /// Start even if there appears to be too little free space.
     pub no_space_check: bool,
-    /// What lies below this path goes straight into the target; empty: none.
+    /// The snapshot path whose contents are restored directly into the target; empty if none is stripped.
     pub strip_prefix: String,
 }

@@ -4,10 +4,10 @@ use holdfast_core::{Name, SnapshotId, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The highest cluster level that this program implements. Members at one level apply every entry identically, so any
+/// The highest cluster level that this version implements. Members at one level apply every entry identically, so any
 /// change to what `apply` stores needs a new level.
 pub const CLUSTER_LEVEL: u8 = 3;
-/// Most voters.
+/// Maximum number of voters.
 pub const VOTERS_MAX: usize = 5;
 
 /// How to reach and authenticate a controller.
@@ -28,17 +28,17 @@ pub struct Member {
     pub name: Name,
     /// How to reach it.
     pub peer: Peer,
-    /// The location with which it fails.
+    /// The member's site, which is its failure domain.
     pub site: Name,
-    /// It keeps the log and the catalog, but has no store and never becomes active.
+    /// A witness keeps the log and the catalog, but has no store and never becomes active.
     pub is_witness: bool,
     /// Whether it should vote. The leader brings Raft's membership in line with this.
     pub is_voter: bool,
     /// Its Raft log was rolled back, so it must be replaced.
     pub is_failed: bool,
-    /// The last entry that registered an object without this member holding it.
+    /// Index of the last entry that registered an object which this member did not hold.
     pub missed: u64,
-    /// It has reported holding every object registered up to this entry.
+    /// The member has reported that it holds every object registered up to this index.
     pub filled: u64,
 }
 
@@ -57,13 +57,13 @@ pub struct Roster {
     pub level: u8,
     /// Time zone of the built-in policy and of copy windows, so that a failover does not shift them.
     pub time_zone: String,
-    /// In the order in which they were added.
+    /// The members, in the order in which they were added.
     pub members: Vec<Member>,
     /// The site whose members lead whenever they can.
     pub preferred_site: Name,
     /// The preferred site in normal operation, to which a failback returns.
     pub home_site: Name,
-    /// Leadership stays outside the preferred site until then, because an operator has transferred it.
+    /// Leadership stays outside the preferred site until this time, because an operator has transferred it.
     pub return_after: UnixMillis,
     /// The operator's lower bound for [`Self::min_copies`].
     pub required_copies: Option<usize>,
@@ -71,7 +71,7 @@ pub struct Roster {
     pub retired: Vec<Name>,
     /// The member that serves clients.
     pub active: u64,
-    /// Index of the entry that activated it; 0 for the founder until its first failover or restart.
+    /// Index of the entry that activated the active member; 0 for the founder until its first failover or restart.
     pub tenure: u64,
     /// The entry that created this record.
     pub formed_at: u64,
@@ -122,7 +122,7 @@ impl Roster {
         self.data_members().filter(|member| member.is_voter).count()
     }
 
-    /// A majority of the voters, less the witness.
+    /// The default number of copies: a majority of the voters, minus the witness.
     #[must_use]
     pub fn default_copies(&self) -> usize {
         let witnesses = self.voters().len() - self.data_voters();
@@ -171,12 +171,12 @@ impl Roster {
             >= self.min_copies()
     }
 
-    /// The learners to promote: as many as are ready and leave an odd number of voters, because an even number tolerates
-    /// no more failures than the odd one below it.
+    /// Returns the learners to promote: as many ready ones as possible while the number of voters stays odd. An even
+    /// number tolerates no more failures than the odd one below it.
     pub fn promotable(&self, is_ready: impl Fn(u64) -> bool) -> Vec<u64> {
         let voters = self.voters().len();
         let in_sync = self.members.iter().filter(|member| member.is_in_sync());
-        // Last, so that a member with a store is promoted in preference to it.
+        // The witness comes last, so that members with a store are promoted first.
         let witness = self
             .members
             .iter()
@@ -200,7 +200,7 @@ impl Roster {
 pub struct Applicants {
     /// The highest node ID assigned so far.
     pub last_id: u64,
-    /// Oldest first.
+    /// The applicants, oldest first.
     pub waiting: Vec<(Name, Peer)>,
 }
 
@@ -227,10 +227,10 @@ pub struct PendingRoot {
     pub bytes: Vec<u8>,
 }
 
-/// What a proposal carries in a cluster; empty on a single controller.
+/// The replication data of a proposal in a cluster; empty on a single controller.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
-    /// The proposer's tenure. Entries of any other tenure than the current one are refused.
+    /// The proposer's tenure. Entries of any tenure but the current one are refused.
     pub tenure: u64,
     /// The members that have synced the objects which this entry registers. The active member is implied.
     pub holders: BTreeSet<u64>,
@@ -270,7 +270,7 @@ pub enum RosterChange {
     Remove { name: Name, allow_fewer_copies: bool },
     /// Starts a tenure. Accepted only for an in-sync voter.
     Activate { id: u64 },
-    /// The member holds everything up to `index`, which it read before it scanned its store.
+    /// The member holds all objects up to `index`, which it read before it scanned its store.
     Filled { id: u64, index: u64 },
     /// The member found objects missing from its store.
     Missed { id: u64 },
@@ -282,7 +282,7 @@ pub enum RosterChange {
     TransferLeader { name: Name },
     /// Changes the sites.
     Sites(SiteChange),
-    /// Raises the level. Every member has already locked out older programs.
+    /// Raises the cluster level. Every member has already locked out older versions.
     Upgrade { level: u8 },
     /// Changes the addresses of members in one step, so that they can also be swapped.
     SetAddresses { members: Vec<(Name, String)> },

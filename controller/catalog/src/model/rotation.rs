@@ -1,15 +1,15 @@
-//! Key rotation: the keys that wait for an agent, and the epoch that it uses.
+//! Records of key rotation: the keys granted to each agent, and the epoch that it uses.
 
 use holdfast_core::{Name, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 
-/// An agent's part in the rotation of its vault's keys.
+/// An agent's state in the rotation of its vault's keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rotation {
     /// The vault's keys, encrypted to the agent; empty if none were granted.
     #[serde(with = "serde_bytes")]
     pub sealed_keys: Vec<u8>,
-    /// Their newest epoch.
+    /// The newest epoch in `sealed_keys`.
     pub granted_epoch: u32,
     /// When that epoch was granted.
     pub granted_at: UnixMillis,
@@ -30,10 +30,10 @@ impl Rotation {
 pub struct AgentGrant {
     /// The agent.
     pub agent: Name,
-    /// The public key to which they are encrypted.
+    /// The public key to which the keys are encrypted.
     #[serde(with = "serde_bytes")]
     pub sealing_key: Vec<u8>,
-    /// An age file.
+    /// The encrypted keys, as an age file.
     #[serde(with = "serde_bytes")]
     pub sealed_keys: Vec<u8>,
 }

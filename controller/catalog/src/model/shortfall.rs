@@ -4,7 +4,8 @@ use super::{Anomalies, SourcePlan};
 use holdfast_core::{JobId, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// Stored apart from the source's plan, so that no policy change clears it.
+/// The unresolved problems of a source. They are stored separately from its `SourcePlan`, so that no policy change
+/// clears them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shortfall {
     /// The error of the last backup, if it failed.
@@ -13,16 +14,17 @@ pub struct Shortfall {
     pub deadline: Option<Deadline>,
     /// Files that have neither returned nor been accepted as deleted, oldest loss first.
     pub losses: Vec<Loss>,
-    /// The last change that may have added data to the source, such as a root. It is kept after a backup, whose snapshot may be deleted again.
+    /// The last settings change that may have added data to the source, such as a new root. It is kept after a backup,
+    /// because that snapshot may be deleted again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_roots: Option<NewRoots>,
-    /// None until a snapshot has been assessed.
+    /// The state of anomaly detection; `None` until a snapshot has been assessed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anomalies: Option<Anomalies>,
 }
 
 impl Shortfall {
-    /// The fixed deadline, unless the restorable snapshot with this sequence number has lifted it.
+    /// Returns the recorded deadline, unless the restorable snapshot with this sequence number has lifted it.
     #[must_use]
     pub fn deadline_after(&self, sequence: u64) -> Option<UnixMillis> {
         self.deadline
@@ -31,13 +33,13 @@ impl Shortfall {
     }
 }
 
-/// The results of a source's backups that its snapshots do not show. A takeover needs them to judge the source.
+/// The results of a source's backups that its snapshots do not show. A takeover needs them to assess the source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Findings {
     /// Its unresolved problems.
     pub shortfall: Shortfall,
-    /// Its plan, which records lost files and unusual amounts of change.
+    /// Its schedule state, which records lost files and unusual amounts of change.
     pub plan: Option<SourcePlan>,
 }
 

@@ -1,31 +1,32 @@
-//! Snapshots, and when one may go.
+//! Snapshot records, and the rules for holds and undo periods.
 
 use super::{Problem, RunStats, StreamPosition, TestSummary, is_zero};
 use holdfast_core::{JobId, Name, SnapshotId, SourceRef, UnixMillis, VaultId};
 use holdfast_policy::Anomaly;
 use serde::{Deserialize, Serialize};
 
-/// What was deleted stays so long in any case: time to see a mistake, or that somebody else deletes with an admin's keys.
+/// The part of the undo period that `ignore_undo` cannot skip. It leaves time to notice a mistake, or a deletion with
+/// stolen administrator keys.
 const UNDO_IN_ANY_CASE_MS: u64 = 24 * 3600 * 1000;
 
-/// Segments of WAL from one to another, by their names.
+/// An inclusive range of WAL segments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalRange {
-    /// The first.
+    /// The name of the first segment.
     pub first: String,
-    /// The last.
+    /// The name of the last segment.
     pub last: String,
-    /// Of a backup: where in the last one it is consistent; 0 where that is not known.
+    /// For a backup, the LSN in the last segment at which it becomes consistent; 0 if unknown.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub stop_lsn: u64,
 }
 
-/// Now, by the date and by a clock that only counts on.
+/// A point in time by two clocks: the date, which can jump, and a monotonic counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Now {
     /// Catalog time.
     pub date: UnixMillis,
-    /// Counted time.
+    /// Counted time; see `Queries::counted_time`.
     pub counted: u64,
 }
 
@@ -33,89 +34,89 @@ pub struct Now {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SnapshotState {
-    /// Can be restored.
+    /// The snapshot can be restored.
     Visible,
-    /// Someone deleted it; it can be brought back until `undo_until`.
+    /// The snapshot was deleted, and can be undeleted until `undo_until`.
     Deleted,
 }
 
-/// A source at one point.
+/// The state of a source after one backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// The snapshot.
+    /// The snapshot's ID.
     pub id: SnapshotId,
-    /// Of what.
+    /// The source that was backed up.
     pub source: SourceRef,
-    /// Where its content lies.
+    /// The vault that stores its content.
     pub vault: VaultId,
-    /// 1, 2, 3 … of this source; numbers of failed runs are missing.
+    /// The snapshot's number within the source, from 1. Failed backups leave gaps.
     pub sequence: u64,
     /// BLAKE3 of the root object.
     pub root_hash: [u8; 32],
     /// Length of the root object in bytes.
     pub root_len: u64,
-    /// Hash of the previous root, as its root says; none for the first.
+    /// Hash of the previous root, as recorded in this root; `None` for the first.
     pub prev_root_hash: Option<[u8; 32]>,
     /// When its session opened.
     pub started_at: UnixMillis,
     /// When it became visible.
     pub finished_at: UnixMillis,
-    /// Counts of its run.
+    /// Statistics of the backup.
     pub stats: RunStats,
-    /// Some of it could not be read.
+    /// Whether some source data could not be read.
     pub partial: bool,
-    /// Whether it may be used.
+    /// Whether it is visible or deleted.
     pub state: SnapshotState,
-    /// When it was deleted; 0 = it is not.
+    /// When it was deleted; 0 if it is visible.
     pub deleted_at: UnixMillis,
-    /// It can be brought back until then; 0 when it is not deleted.
+    /// It can be undeleted until this time; 0 if it is visible.
     pub undo_until: UnixMillis,
-    /// Why it must stay; empty when it need not.
+    /// The reason for its hold; empty if it has none.
     pub hold: String,
-    /// Until when; 0 = until somebody releases it.
+    /// When the hold expires; 0 = only when it is released.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hold_until: UnixMillis,
-    /// When somebody said so, by the date and by the count.
+    /// When a hold that expires was set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_at: Option<Now>,
-    /// It was deleted, and somebody wanted it back: no rule deletes it again.
+    /// Whether it was undeleted. Retention does not delete it again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_brought_back: bool,
-    /// By whose schedule it was taken; none when somebody asked for it.
+    /// The policy whose schedule created it; `None` if it was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<Name>,
-    /// Its agent requested it because files had changed.
+    /// Whether its agent requested it because files had changed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_on_change: bool,
-    /// Counted time when it became visible; 0 = not known. See `Queries::counted_time`.
+    /// Counted time when it became visible; 0 if unknown. See `Queries::counted_time`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub finished_counted: u64,
     /// Index of the entry that committed it; 0 if it was imported, or committed by an earlier version.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub committed_index: u64,
-    /// Counted time when it was deleted; 0 = it is not, or not known.
+    /// Counted time when it was deleted; 0 if it is visible or the time is unknown.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub deleted_counted: u64,
-    /// The job that made it.
+    /// The job that created it.
     pub job: JobId,
-    /// What could not be read, capped by `LISTED_PROBLEMS_MAX`.
+    /// The unreadable paths, at most `LISTED_PROBLEMS_MAX`.
     pub problems: Vec<Problem>,
-    /// Mounted file systems that were left out on purpose, capped by `LISTED_LEFT_OUT_MAX`.
+    /// Mounted file systems that were skipped on purpose, at most `LISTED_LEFT_OUT_MAX`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<Problem>,
-    /// Exclude patterns without effect, likewise.
+    /// Exclude patterns that matched nothing, with the same limit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unused_excludes: Vec<String>,
-    /// Of a PostgreSQL source: the WAL that makes it consistent. None of older agents' snapshots.
+    /// For a PostgreSQL source, the WAL that makes the snapshot consistent; `None` if an older agent created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<WalRange>,
     /// Where the source's stream continues from this snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<StreamPosition>,
-    /// Its last test restore that came to a verdict.
+    /// Its last test restore that reached a verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_test: Option<TestSummary>,
-    /// Why its data is suspect; none once the change is accepted.
+    /// Why its data is suspect; `None` once the change is accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anomaly: Option<Anomaly>,
     /// Whether it was compared with the history of its source. Earlier versions did not do that.
@@ -124,7 +125,7 @@ pub struct Snapshot {
 }
 
 impl Now {
-    /// How much has passed since then: by the date, and no more than was counted.
+    /// Returns the milliseconds since `then`: the smaller of the differences in catalog time and in counted time.
     #[must_use]
     pub fn since(self, then: Self) -> u64 {
         let by_date = self.date.saturating_sub(then.date);
@@ -146,35 +147,36 @@ pub struct RootDamage {
 }
 
 impl Snapshot {
-    /// Whether somebody wants it to stay. A clock that was set ahead ends no hold.
+    /// Whether the snapshot has an active hold. Setting the clock ahead does not end a hold.
     #[must_use]
     pub fn is_held(&self, now: Now) -> bool {
-        let is_over = self.hold_until != 0
+        let has_expired = self.hold_until != 0
             && now.date >= self.hold_until
             && self
                 .held_at
                 .is_none_or(|at| now.since(at) >= self.hold_until.saturating_sub(at.date));
-        !self.hold.is_empty() && !is_over
+        !self.hold.is_empty() && !has_expired
     }
 
-    /// Milliseconds until a deleted snapshot may go for good; 0 when it may now. A clock that was set ahead shortens nothing: the
-    /// time must have passed by the date and by the count. A day is left in any case.
+    /// Returns the milliseconds until a deleted snapshot may be removed permanently, or 0 if it may be now. The period
+    /// must elapse in both catalog time and counted time, so setting the clock ahead does not shorten it. `ignore_undo`
+    /// limits the period to one day.
     #[must_use]
     pub fn undo_left(&self, now: Now, ignore_undo: bool) -> u64 {
-        let whole = self.undo_until.saturating_sub(self.deleted_at);
+        let full_period = self.undo_until.saturating_sub(self.deleted_at);
         let period = if ignore_undo {
-            whole.min(UNDO_IN_ANY_CASE_MS)
+            full_period.min(UNDO_IN_ANY_CASE_MS)
         } else {
-            whole
+            full_period
         };
-        let passed = match self.deleted_counted {
-            // Deleted before anybody counted.
+        let elapsed = match self.deleted_counted {
+            // The snapshot was deleted before counted time was recorded.
             0 => now.date.saturating_sub(self.deleted_at),
             counted => now.since(Now {
                 date: self.deleted_at,
                 counted,
             }),
         };
-        period.saturating_sub(passed)
+        period.saturating_sub(elapsed)
     }
 }

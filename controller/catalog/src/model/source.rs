@@ -5,57 +5,58 @@ use holdfast_core::Generation;
 use holdfast_core::{HostLimits, JobId, Name, SessionId, SnapshotId, SourceRef, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// One thing to protect.
+/// A set of data to back up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
-    /// Its address.
+    /// The source's name, `AGENT/NAME`.
     pub source: SourceRef,
     /// The document as applied, as JSON.
     pub document: String,
-    /// Settings taken from the document: of a files source …
+    /// The settings of a file source. Exactly one of `files`, `postgres` and `spec` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FilesSpec>,
-    /// … or of a PostgreSQL source …
+    /// The settings of a PostgreSQL source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub postgres: Option<PostgresSpec>,
-    /// … or of another kind. Exactly one of the three is set.
+    /// The settings of any other kind of source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<SourceSpec>,
-    /// What its jobs may take of their host.
+    /// The resource limits of its jobs.
     #[serde(default, skip_serializing_if = "HostLimits::is_none")]
     pub limits: HostLimits,
     /// When it was first applied.
     pub created_at: UnixMillis,
     /// When it last changed.
     pub changed_at: UnixMillis,
-    /// The number that the next snapshot gets.
+    /// The sequence number of the next snapshot.
     pub next_sequence: u64,
     /// The newest visible snapshot.
     pub latest: Option<SnapshotId>,
-    /// When that one finished; 0 when there is none.
+    /// When that snapshot finished; 0 if there is none.
     pub latest_at: UnixMillis,
-    /// Visible snapshots.
+    /// The number of visible snapshots.
     pub snapshots: u64,
-    /// Its job that is not over yet.
+    /// Its unfinished backup job.
     pub active_job: Option<JobId>,
-    /// Its session that is not over yet.
+    /// Its open backup session.
     pub open_session: Option<SessionId>,
-    /// When the last one ended.
+    /// When its last backup session ended.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub tried_at: UnixMillis,
-    /// What changed after its snapshots; none while nothing was kept.
+    /// The archive of changes after its snapshots; `None` until the journal is first used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal: Option<Journal>,
-    /// The PostgreSQL cluster of its snapshots; none before its first backup, and where an older agent made them all.
+    /// The PostgreSQL cluster of its snapshots; `None` before its first backup, or if an older agent created all of
+    /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub system_id: Option<u64>,
-    /// The last test restore of any of its snapshots that came to a verdict.
+    /// The last test restore of any of its snapshots that reached a verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_test: Option<TestSummary>,
 }
 
 impl Source {
-    /// One without settings and without history.
+    /// Creates a source without settings or history.
     #[must_use]
     pub fn new(source: SourceRef, now: UnixMillis) -> Self {
         Self {
@@ -80,7 +81,7 @@ impl Source {
         }
     }
 
-    /// The agents that may write to it: its own, then its members.
+    /// The agents that may write to the source: its own agent, then its members.
     pub fn agents(&self) -> impl Iterator<Item = &Name> {
         let members = self.postgres.iter().flat_map(|spec| &spec.members);
         let members = members.chain(self.spec.iter().flat_map(|spec| &spec.members));
@@ -99,7 +100,7 @@ impl Source {
         self.postgres.as_ref()?.streaming
     }
 
-    /// The journal of a source that is not PostgreSQL.
+    /// The journal mode of a source that is not PostgreSQL.
     #[must_use]
     pub fn journal_mode(&self) -> Option<JournalMode> {
         self.spec.as_ref()?.journal
@@ -119,7 +120,7 @@ impl Source {
             .is_some_and(|journal| journal.deleted.is_some())
     }
 
-    /// Whether its journal holds only streams and no WAL. It may no longer be followed.
+    /// Whether its journal holds only streams and no WAL. This can be true even if the source is no longer followed.
     #[must_use]
     pub fn has_stream_journal(&self) -> bool {
         self.spec.is_some() && self.journal.is_some()
@@ -137,7 +138,7 @@ impl Source {
         Generation::of_snapshot(self.next_sequence)
     }
 
-    /// Whether an agent backs it up and archives into its journal.
+    /// Whether `agent` may back up the source and write to its journal.
     #[must_use]
     pub fn is_served_by(&self, agent: &Name) -> bool {
         self.agents().any(|serving| serving == agent)

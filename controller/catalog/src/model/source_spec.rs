@@ -1,4 +1,5 @@
-//! The settings of sources, and restores whose settings only agents and `holdfastctl` interpret.
+//! The settings of sources, and the parameters of kind-specific restores, which only agents and `holdfastctl`
+//! interpret.
 
 use super::{JournalMode, Streaming};
 use holdfast_core::{Name, SnapshotId};
@@ -11,9 +12,9 @@ pub struct FilesSpec {
     pub roots: Vec<String>,
     /// gitignore patterns, relative to each root.
     pub exclude: Vec<String>,
-    /// Whether other file systems below a root are taken too.
+    /// Whether other file systems mounted below a root are backed up too.
     pub cross_mounts: bool,
-    /// The delay of a backup after a change, as written; empty if changes start no backup.
+    /// The delay between a change and its backup, as written in the document; empty if changes do not trigger backups.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub on_change: String,
 }
@@ -23,9 +24,9 @@ pub struct FilesSpec {
 pub struct PostgresSpec {
     /// The section `[postgres.NAME]` of agent.toml.
     pub cluster: Name,
-    /// Begin at once, with the I/O that takes; otherwise after the next spread checkpoint.
+    /// Start with an immediate checkpoint, at the cost of extra I/O. Otherwise wait for the next spread checkpoint.
     pub fast_checkpoint: bool,
-    /// Agents beside the source's own whose servers are of the same cluster: primary and standbys share one archive.
+    /// Other agents whose servers belong to the same cluster. The primary and its standbys share one archive.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Name>,
     /// Whether and how its WAL is streamed.
@@ -59,7 +60,7 @@ pub struct SourceRestoreSpec {
     pub options: String,
     /// The directory need not be empty.
     pub in_place: bool,
-    /// Only report the plan.
+    /// Only report the restore plan.
     pub dry_run: bool,
     /// Skip the check for free space.
     pub no_space_check: bool,

@@ -14,7 +14,7 @@ pub enum Streaming {
 }
 
 impl Streaming {
-    /// The name on the wire and in documents.
+    /// Returns the name used in the protocol and in documents.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -23,7 +23,7 @@ impl Streaming {
         }
     }
 
-    /// The mode with that name.
+    /// Parses the name used in the protocol.
     #[must_use]
     pub fn from_wire(name: &str) -> Option<Self> {
         [Self::Async, Self::Sync]
@@ -32,7 +32,7 @@ impl Streaming {
     }
 }
 
-/// The journal of a source that is not PostgreSQL.
+/// The kind of journal of a source that is not PostgreSQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JournalMode {
@@ -43,7 +43,7 @@ pub enum JournalMode {
 }
 
 impl JournalMode {
-    /// The name on the wire.
+    /// Returns the name used in the protocol.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -52,7 +52,7 @@ impl JournalMode {
         }
     }
 
-    /// The mode with that name.
+    /// Parses the name used in the protocol.
     #[must_use]
     pub fn from_wire(name: &str) -> Option<Self> {
         [Self::Continuous, Self::Only]

@@ -1,11 +1,11 @@
-//! Test restores: what is to be tried, and what came of it.
+//! The parameters, reports and summaries of test restores.
 
 use super::{Job, JobWork, Source};
 use crate::Actor;
 use holdfast_core::{JobId, Name, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// How long a passed test restore counts as evidence.
+/// How long a successful test restore remains valid as evidence.
 const TEST_AGE_MAX_MS: u64 = 90 * 24 * 3600 * 1000;
 
 impl Source {
@@ -26,16 +26,16 @@ impl Job {
     }
 }
 
-/// What a test restore tries.
+/// The parameters of a test restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestRestoreSpec {
-    /// Which snapshot.
+    /// The snapshot to test.
     pub snapshot: SnapshotId,
-    /// Where its cluster recovers to; none: the end of the backup.
+    /// The point to which PostgreSQL recovers; `None` for the end of the backup.
     pub recovery: Option<RecoverySpec>,
 }
 
-/// See `RecoverySpec` in types.proto; agents judge what it says.
+/// A PostgreSQL recovery target, which the agent validates; see `RecoverySpec` in types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -47,20 +47,20 @@ pub struct RecoverySpec {
     pub timeline: String,
 }
 
-/// What a test restore came to.
+/// The overall result of a test restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// The server recovered, and nothing was found.
+    /// The server recovered, and the checks found no problem.
     Ok,
-    /// The server recovered, and something was found.
+    /// The server recovered, but the checks found problems.
     Findings,
-    /// No server came up from it, or it did not recover.
+    /// The server did not start or did not recover.
     Failed,
 }
 
 impl Verdict {
-    /// Name on the wire.
+    /// Returns the name used in the protocol.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -70,7 +70,7 @@ impl Verdict {
         }
     }
 
-    /// The verdict of that wire name.
+    /// Parses the name used in the protocol.
     #[must_use]
     pub fn from_wire(name: &str) -> Option<Self> {
         [Self::Ok, Self::Findings, Self::Failed]
@@ -79,7 +79,7 @@ impl Verdict {
     }
 }
 
-/// How a test restore ended; see `TestReport` in types.proto.
+/// The full report of a test restore; see `TestReport` in types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -102,7 +102,7 @@ pub struct TestReport {
     pub notes: Vec<String>,
 }
 
-/// Where recovery ended; see types.proto.
+/// The point at which PostgreSQL recovery ended; see types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -115,7 +115,7 @@ pub struct Recovered {
     pub reason: String,
 }
 
-/// Something that a test restore looks at; see types.proto.
+/// The result of one check in a test restore; see types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -132,7 +132,7 @@ impl TestCheck {
     pub const NOT_RUN: &'static str = "not-run";
 }
 
-/// Rows of a table.
+/// The row count of a table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -144,7 +144,7 @@ pub struct TableRows {
     pub rows: u64,
 }
 
-/// What snapshots and sources remember of their last test restore; see types.proto.
+/// The summary of a test restore that is stored with its snapshot and source; see types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -166,7 +166,7 @@ pub struct TestSummary {
 }
 
 impl TestSummary {
-    /// What is remembered of a report.
+    /// Summarises a report.
     #[must_use]
     pub fn of(report: &TestReport, job: JobId, snapshot: SnapshotId, agent: &Name, at: UnixMillis) -> Self {
         let not_run = report

@@ -9,22 +9,22 @@ use crate::{
 };
 use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis};
 
-/// Whether a run can be restored now.
+/// The current condition of a group run, which determines whether it can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// It has not ended.
+    /// The run has not finished.
     Running,
-    /// It can be restored.
+    /// The run can be restored.
     Good,
-    /// It can be restored, but some data may be corrupt or missing.
+    /// The run can be restored, but some data may be corrupt or missing.
     Suspect,
-    /// It was good, but a snapshot has been deleted or cannot be used.
+    /// The run succeeded, but one of its snapshots has been deleted or is unusable.
     Incomplete,
-    /// It was never good.
+    /// The run failed.
     Failed,
-    /// It was cancelled.
+    /// The run was cancelled.
     Cancelled,
-    /// Retention has deleted it.
+    /// Retention has deleted the run.
     Expired,
 }
 
@@ -57,7 +57,7 @@ pub struct InspectedRun {
     pub run: GroupRun,
     /// Its condition.
     pub condition: Condition,
-    /// Why it is not good; otherwise empty.
+    /// Why the condition is not `Good`; otherwise empty.
     pub reason: String,
     /// Its visible snapshots, in member order.
     pub snapshots: Vec<Snapshot>,
@@ -83,7 +83,8 @@ pub trait GroupQueries: Queries {
         }
     }
 
-    /// A source's group, if both have the same policy. Such a source has no scheduled backups besides the group's.
+    /// Returns a source's group, if both have the same policy. Such a source has no scheduled backups besides the
+    /// group's.
     fn scheduling_group(&self, source: &SourceRef) -> Result<Option<Group>> {
         let Some(group) = self.group_of(source)? else {
             return Ok(None);
@@ -123,15 +124,15 @@ pub trait GroupQueries: Queries {
         }
     }
 
-    /// The newest run of a group that satisfies `fits`.
+    /// Returns the newest run of a group that satisfies `predicate`.
     fn find_group_run(
         &self,
         name: &Name,
-        fits: impl Fn(&InspectedRun) -> bool,
+        predicate: impl Fn(&InspectedRun) -> bool,
     ) -> Result<Option<InspectedRun>> {
         let mut found = None;
         self.scan(&keys::group_run_prefix(name), |_, value| {
-            found = Some(self.inspect_group_run(decode(value)?)?).filter(&fits);
+            found = Some(self.inspect_group_run(decode(value)?)?).filter(&predicate);
             Ok(found.is_none())
         })?;
         Ok(found)
@@ -149,7 +150,8 @@ pub trait GroupQueries: Queries {
         Ok(found.map(|found| (found.run, found.snapshots)))
     }
 
-    /// Determines the condition of a run. It is not stored, so that an undeleted or repaired snapshot counts at once.
+    /// Determines the condition of a run. The condition is not stored, so that undeleting or repairing a snapshot takes
+    /// effect at once.
     fn inspect_group_run(&self, run: GroupRun) -> Result<InspectedRun> {
         let (mut snapshots, mut defect, mut doubt) = (Vec::new(), None, None);
         for member in &run.members {

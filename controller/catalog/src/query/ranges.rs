@@ -13,12 +13,13 @@ use holdfast_core::{
 };
 use std::collections::BTreeSet;
 
-/// A part of a stream without a hole.
+/// A contiguous part of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     /// Its offsets, and the time of its last record.
     pub range: StreamRange,
-    /// It has every record from this time on. Only the last time of each range entry is known, so it may begin earlier.
+    /// The span has every record from this time on. It may begin earlier, because only the last time of each range
+    /// entry is known.
     pub first_time: UnixMillis,
 }
 
@@ -30,7 +31,7 @@ impl Span {
     }
 }
 
-/// Adds the part of a range that has not expired to sorted spans. Streams must be named after their start time.
+/// Merges the unexpired part of a range into a sorted list of spans. A stream's ID must be its start time.
 pub fn add_range(spans: &mut Vec<Span>, mut range: StreamRange, expired: Option<ExpiredRanges>) {
     let mut first_time = match range.start {
         0 => range.stream.0.min(range.last_time),
@@ -126,7 +127,7 @@ pub trait RangeQueries: Read + Sized {
         Ok(spans)
     }
 
-    /// Whether any page of a source has not been forgotten. This reads the pages of all sources.
+    /// Whether the catalog still has any page of a source. This scans the pages of all sources.
     fn has_pages(&self, source: &SourceRef) -> Result<bool> {
         let mut is_found = false;
         self.scan(&[keys::JOURNAL_PAGE], |_, value| {
@@ -176,7 +177,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn spans_equal_those_of_readers_in_any_order(
+        fn spans_match_coalesce_ranges_in_any_order(
             fields in proptest::collection::vec((0..3_u64, 0..60_u64, 0..8_u64, 0..100_u64), 0..30),
         ) {
             let mut spans = Vec::new();

@@ -1,4 +1,4 @@
-//! The handle through which everything else reads and changes the catalog.
+//! The handle through which the rest of the controller reads and changes the catalog.
 
 use super::{storage::LogStore, time::CatalogTime, types::Raft};
 use crate::{
@@ -22,7 +22,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// A proposal that took this long has lost its quorum.
+/// A proposal that takes this long is assumed to have lost its quorum.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pause before the leader asks its followers again to confirm a read.
@@ -37,7 +37,7 @@ pub trait Mirror: Send + Sync {
     async fn publish(&self, catalog: &Catalog, root: PendingRoot);
 }
 
-/// The catalog: propose, read, wait. Cheap to clone.
+/// A handle for proposing commands, reading the catalog and waiting for entries. Cheap to clone.
 #[derive(Clone)]
 pub struct Catalog {
     raft: Raft,
@@ -45,7 +45,7 @@ pub struct Catalog {
     applied: watch::Receiver<u64>,
     time: Arc<CatalogTime>,
     log: LogStore,
-    /// This node has led since it started, so that all that was ever acknowledged is applied here.
+    /// Whether this node has been the leader since it started. If so, every acknowledged entry is applied here.
     has_led: Arc<AtomicBool>,
     /// The tenure on whose behalf this handle reads and proposes.
     tenure: Option<(u64, Arc<dyn Mirror>)>,
@@ -134,8 +134,8 @@ impl Catalog {
         Ok(written)
     }
 
-    /// Whether nobody else can have acknowledged anything meanwhile. Then reads need no answer of the Raft core, which waits when
-    /// the disk of its log is full.
+    /// Whether this node is the only voter, so that no other node can have acknowledged a write. Reads then bypass the
+    /// Raft core, which blocks while the disk of its log is full.
     fn decides_alone(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -146,21 +146,21 @@ impl Catalog {
             && voters.next().is_none()
     }
 
-    /// Has the cluster agree on a command and returns what the catalog answered.
+    /// Commits a command through Raft and returns the catalog's reply.
     ///
     /// # Errors
-    /// `Refused` with the catalog's reason; `Unavailable` when this node cannot say (try again with the
-    /// same request id: it acts once).
+    /// `Refused` with the catalog's reason. `Unavailable` when the outcome is unknown; retry with the same request ID,
+    /// which takes effect only once.
     pub async fn propose(&self, actor: Actor, request: Option<RequestId>, command: Command) -> Result<Reply> {
         self.propose_indexed(actor, request, command)
             .await
             .map(|(_, reply)| reply)
     }
 
-    /// As [`Self::propose`], with the index of the entry.
+    /// Like [`Self::propose`], but also returns the index of the entry.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Self::propose`].
     pub async fn propose_indexed(
         &self,
         actor: Actor,
@@ -170,10 +170,10 @@ impl Catalog {
         self.propose_traced(actor, request, String::new(), command).await
     }
 
-    /// As [`Self::propose_indexed`], with the traceparent of whoever asked.
+    /// Like [`Self::propose_indexed`], but records the caller's traceparent.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Self::propose`].
     pub async fn propose_traced(
         &self,
         actor: Actor,
@@ -222,7 +222,7 @@ impl Catalog {
             command,
             replication,
         };
-        // openraft runs in its own tasks: a caller that goes away here does not undo anything.
+        // openraft runs in its own tasks, so cancelling this future does not undo the write.
         let written = tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.client_write(proposal))
             .await
             .map_err(|_| self.no_answer())?
@@ -241,7 +241,8 @@ impl Catalog {
         }
     }
 
-    /// An older program would misread an entry of a higher level, so it must not reach the log unless that is ruled out.
+    /// Checks that the cluster supports entries of level `needed`. An older controller would misread such an entry, so
+    /// it must not reach the log until that is ruled out.
     async fn require_level(&self, needed: u8) -> Result<()> {
         if needed == level::FIRST {
             return Ok(());
@@ -253,12 +254,12 @@ impl Catalog {
         blocking(move || log.require_level(needed)).await
     }
 
-    /// Whether proposals wait for free space.
+    /// Whether proposals are blocked because the log's disk is full.
     pub fn is_log_disk_full(&self) -> bool {
         self.log.is_disk_full()
     }
 
-    /// Why the Raft core did not answer in time.
+    /// The error to report when the Raft core does not answer in time.
     fn no_answer(&self) -> Error {
         if self.log.is_disk_full() {
             let text = "the disk of the controller's Raft log is full; free space there and try again";
@@ -268,10 +269,10 @@ impl Catalog {
         Error::refused(ErrorKind::NoQuorum, text)
     }
 
-    /// The catalog after everything that was acknowledged before this call.
+    /// Returns a linearizable view, which includes every write acknowledged before this call.
     ///
     /// # Errors
-    /// `Unavailable` when no leader confirms itself.
+    /// `Unavailable` when leadership cannot be confirmed.
     pub async fn read(&self) -> Result<CatalogView> {
         if self.decides_alone() {
             return Ok(self.view.clone());
@@ -297,13 +298,14 @@ impl Catalog {
         Ok(self.view.clone())
     }
 
-    /// The catalog as this node has applied it; may be behind. For executors, which act on applied state.
+    /// Returns the catalog as applied on this node, which may be stale. Meant for executors, which act on applied
+    /// state.
     #[must_use]
     pub fn view(&self) -> CatalogView {
         self.view.clone()
     }
 
-    /// Returns once this node has applied the entry of that index.
+    /// Waits until this node has applied the entry at `index`.
     ///
     /// # Errors
     /// `Timeout` after `limit`; `Unavailable` when the node stops.
@@ -321,19 +323,19 @@ impl Catalog {
         Ok(())
     }
 
-    /// Told after every applied batch: the value is the applied index. Look at the view for what changed.
+    /// Returns a receiver that gets the applied index after every applied batch. Read the view to see the changes.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.applied.clone()
     }
 
-    /// Catalog time now, in milliseconds since 1970: never goes back.
+    /// The current catalog time, in milliseconds since 1970. It never decreases.
     #[must_use]
     pub fn now(&self) -> holdfast_core::UnixMillis {
         self.time.now()
     }
 
-    /// Now by the date and by the count.
+    /// The current time on both clocks: catalog time and counted time.
     ///
     /// # Errors
     /// When the catalog cannot be read.
@@ -344,14 +346,14 @@ impl Catalog {
         })
     }
 
-    /// Milliseconds by which the wall clock is ahead of (positive) or behind catalog time, which does not follow
-    /// its steps.
+    /// Milliseconds by which the wall clock is ahead of (positive) or behind catalog time. Catalog time does not follow
+    /// steps of the wall clock.
     #[must_use]
     pub fn wall_offset_millis(&self) -> i64 {
         self.time.wall_offset_millis()
     }
 
-    /// Leader and term as this node knows them; none while there is no leader.
+    /// The leader and term known to this node; `None` while there is no leader.
     #[must_use]
     pub fn leader(&self) -> Option<(u64, u64)> {
         let metrics = self.raft.metrics();
@@ -361,7 +363,7 @@ impl Catalog {
             .map(|leader| (leader, metrics.current_term))
     }
 
-    /// The node below, for membership and shutdown.
+    /// The underlying Raft node, for membership changes and shutdown.
     #[must_use]
     pub fn raft(&self) -> &Raft {
         &self.raft

@@ -1,17 +1,17 @@
-//! How the log lies in a segment: a header, then frames. Pure: bytes in, frames out.
+//! The on-disk format of a Raft log segment: a header followed by frames. This module does no I/O.
 //!
 //! ```text
 //! segment = "HFRLOG01" number:u64 crc32c:u32 frame*          (all little-endian)
-//! frame   = magic:u32 kind:u32 len:u32 crc32c:u32 body[len]  (the sum covers kind, len and body)
+//! frame   = magic:u32 kind:u32 len:u32 crc32c:u32 body[len]  (the checksum covers kind, len and body)
 //! body    = (len:u32 crc32c:u32 bytes)*                      for entries
-//!         | index:u64                                        for "entries from here on are void"
+//!        | index:u64                                        for "entries from this index on are void"
 //! ```
-//! A frame holds all that one sync made durable. So at most the last frame can be torn by a crash,
-//! and a bad frame with a good one behind it can only be damage.
+//! A frame holds everything that one sync made durable. A crash can therefore tear only the last frame,
+//! and an invalid frame that is followed by a valid one must be corruption.
 
 use crate::error::{Error, Result};
 
-/// Bytes of a segment's header.
+/// Length of a segment header, in bytes.
 pub const SEGMENT_HEADER_LEN: usize = 20;
 const SEGMENT_MAGIC: &[u8; 8] = b"HFRLOG01";
 const FRAME_MAGIC: u32 = 0x4d52_4648;
@@ -20,28 +20,28 @@ const RECORD_HEADER_LEN: usize = 8;
 const ENTRIES: u32 = 1;
 const VOID_FROM: u32 = 2;
 
-/// Longest body of a frame: far more than one batch of entries can have.
+/// Maximum length of a frame body; far more than one batch of entries needs.
 pub const FRAME_BODY_MAX: usize = 64 << 20;
 
-/// What a frame says.
+/// The decoded content of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// Entries: offset in the segment and length of each one's bytes.
+    /// Log entries, each given as its offset in the segment and its length.
     Entries(Vec<(usize, usize)>),
-    /// Entries of this index and later ones are void.
+    /// Truncates the log: entries with this index or a higher one are void.
     VoidFrom(u64),
 }
 
-/// What became of reading a segment.
+/// The result of scanning a segment.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Scan {
-    /// Whole frames, in order.
+    /// The complete frames, in order.
     pub frames: Vec<Frame>,
-    /// Where the next frame goes; what is behind it was torn by a crash.
+    /// Offset for the next frame. Any bytes after it were torn by a crash.
     pub end: usize,
 }
 
-/// A segment's header.
+/// Encodes the header of a segment.
 #[must_use]
 pub fn segment_header(number: u64) -> [u8; SEGMENT_HEADER_LEN] {
     let mut header = [0; SEGMENT_HEADER_LEN];
@@ -52,7 +52,7 @@ pub fn segment_header(number: u64) -> [u8; SEGMENT_HEADER_LEN] {
     header
 }
 
-/// A frame of entries, and for each the offset of its bytes within the frame.
+/// Encodes a frame of entries. Also returns the offset of each entry within the frame.
 pub fn encode_entries<B: AsRef<[u8]>>(entries: &[B]) -> Result<(Vec<u8>, Vec<usize>)> {
     let len = entries
         .iter()
@@ -76,7 +76,7 @@ pub fn encode_entries<B: AsRef<[u8]>>(entries: &[B]) -> Result<(Vec<u8>, Vec<usi
     Ok((frame(ENTRIES, &body), offsets))
 }
 
-/// A frame that voids entries.
+/// Encodes a frame that voids the entries from `index` on.
 #[must_use]
 pub fn encode_void_from(index: u64) -> Vec<u8> {
     frame(VOID_FROM, &index.to_le_bytes())
@@ -94,19 +94,19 @@ fn frame(kind: u32, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Reads a segment. `is_last` says that a crash may have torn its end.
+/// Parses a segment. If `is_last` is set, a crash may have torn its end; `None` means that even the header is torn.
 ///
 /// # Errors
-/// `Corrupt` when bytes that were durable once are not what they were.
+/// `Corrupt` when data that was once durable has changed.
 pub fn scan(bytes: &[u8], number: u64, is_last: bool) -> Result<Option<Scan>> {
-    let what = || format!("segment {number} of the Raft log");
+    let subject = || format!("segment {number} of the Raft log");
     if bytes.get(..SEGMENT_HEADER_LEN) != Some(&segment_header(number)[..]) {
         // The header is durable before the first frame is written.
         return if is_last && !has_frame(bytes) {
             Ok(None)
         } else {
             Err(Error::corrupt(
-                what(),
+                subject(),
                 "its header is invalid; restore the node from its peers or a backup",
             ))
         };
@@ -117,7 +117,7 @@ pub fn scan(bytes: &[u8], number: u64, is_last: bool) -> Result<Option<Scan>> {
         let Some((frame, len)) = parse(bytes, end) else {
             if !is_last || has_frame(&bytes[end + 1..]) {
                 return Err(Error::corrupt(
-                    what(),
+                    subject(),
                     format!(
                         "the frame at byte {end} is corrupt; restore the node from its peers or a backup"
                     ),
@@ -131,7 +131,7 @@ pub fn scan(bytes: &[u8], number: u64, is_last: bool) -> Result<Option<Scan>> {
     Ok(Some(Scan { frames, end }))
 }
 
-/// The frame at `at` and its length, if it is whole and its sum is right.
+/// Parses the frame at offset `at` and returns it with its length, if it is complete and its checksum matches.
 fn parse(bytes: &[u8], at: usize) -> Option<(Frame, usize)> {
     let header = bytes.get(at..at + FRAME_HEADER_LEN)?;
     if word(header, 0)? != FRAME_MAGIC {
@@ -167,7 +167,7 @@ fn records(body: &[u8], start: usize) -> Option<Vec<(usize, usize)>> {
     Some(records)
 }
 
-/// Whether a whole frame begins anywhere in `bytes`.
+/// Whether a valid frame begins anywhere in `bytes`.
 fn has_frame(bytes: &[u8]) -> bool {
     let magic = FRAME_MAGIC.to_le_bytes();
     let mut from = 0;
@@ -184,7 +184,7 @@ fn find(bytes: &[u8], magic: &[u8; 4]) -> Option<usize> {
     bytes.windows(4).position(|window| window == magic)
 }
 
-/// Sum of an entry's bytes, as kept in front of them.
+/// Encodes the length and checksum that precede an entry.
 #[must_use]
 pub fn record_header(bytes: &[u8]) -> [u8; RECORD_HEADER_LEN] {
     let mut header = [0; RECORD_HEADER_LEN];

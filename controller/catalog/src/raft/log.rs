@@ -1,8 +1,8 @@
-//! The Raft log on disk: segments of frames, appended, synced, and removed from the front.
+//! The Raft log on disk: segment files of frames, which are appended, synced, and removed from the front.
 //!
-//! Nothing is ever changed in place: entries that a new leader overrules are voided by a frame of
-//! their own, so that no crash can lose entries that stay. Errors of this module are fatal to the
-//! node: [`super::storage`] stops the process, because a log that cannot be read may not vote.
+//! Nothing is modified in place. Entries that a new leader overrides are voided by a separate frame, so that a crash
+//! cannot lose the remaining entries. Errors of this module are fatal to the node: [`super::storage`] stops the
+//! process, because a node with an unreadable log must not vote.
 
 use super::{
     frame::{self, Frame},
@@ -23,7 +23,7 @@ use std::{
     sync::Arc,
 };
 
-/// A segment that has reached this length is closed and a new one begun.
+/// When a segment reaches this length, it is closed and a new one is started.
 pub const SEGMENT_BYTES: usize = 8 << 20;
 /// The file with the last purged entry. The cluster level is added to its version byte. Every release reads this file
 /// before any other state and refuses an unknown version, so an older program cannot open, or change, a cluster member.
@@ -39,7 +39,7 @@ pub struct Log {
     places: BTreeMap<u64, Place>,
     last: Option<LogId>,
     purged: Option<LogId>,
-    /// The cluster level. On a single controller it is 0, or includes [`SINGLE`].
+    /// The cluster level. On a single controller it is 0, or includes [`SINGLE_CONTROLLER_FLAG`].
     level: u8,
 }
 
@@ -47,10 +47,11 @@ struct Segment {
     number: u64,
     file: Arc<File>,
     end: usize,
-    // The highest index that any frame in it names: it can go when that is purged.
+    // The highest index in any of its frames. The segment can be deleted once that index is purged.
     highest: u64,
 }
 
+/// The location of an entry in a segment file.
 #[derive(Clone)]
 struct Place {
     id: LogId,
@@ -60,22 +61,22 @@ struct Place {
     len: usize,
 }
 
-/// Where to read an entry without holding the log.
+/// The location of an entry, for reading it without holding the lock on the log.
 pub struct EntryPlace(Place, PathBuf);
 
 impl Log {
-    /// Opens the log in `dir`, or makes an empty one. What a crash tore off the end is cut away.
+    /// Opens the log in `dir`, or creates an empty one. A torn write at the end is truncated.
     ///
     /// # Errors
-    /// `Corrupt` when anything that was acknowledged is damaged or missing.
+    /// `Corrupt` when acknowledged data is damaged or missing.
     pub fn open(dir: &Path) -> Result<Self> {
         Self::open_with(dir, SEGMENT_BYTES)
     }
 
-    /// As [`Self::open`], with another length of segments.
+    /// Like [`Self::open`], with a custom segment length.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Self::open`].
     pub fn open_with(dir: &Path, segment_bytes: usize) -> Result<Self> {
         durable::create_dir(dir)?;
         let (level, purged) = read_purged(&dir.join(PURGED))?;
@@ -135,14 +136,14 @@ impl Log {
                         self.expect_next(entry.log_id.index)?;
                         highest = highest.max(entry.log_id.index);
                         self.last = Some(entry.log_id);
-                        let place = Place {
+                        let location = Place {
                             id: entry.log_id,
                             file: file.clone(),
                             segment: number,
                             offset,
                             len,
                         };
-                        self.places.insert(entry.log_id.index, place);
+                        self.places.insert(entry.log_id.index, location);
                     }
                 }
             }
@@ -156,14 +157,15 @@ impl Log {
         Ok(())
     }
 
-    /// The first entry, or one behind a hole that a snapshot filled, or the very next.
+    /// Checks that `index` may come next: it follows the previous entry, follows a gap that a snapshot covers, or is
+    /// the first entry.
     fn expect_next(&mut self, index: u64) -> Result<()> {
         let purged = self.purged.map(|id| id.index);
         if self.last.is_some_and(|last| index == last.index + 1) {
             return Ok(());
         }
         let is_bridged = match purged {
-            // Entries that are purged but whose segment is still there.
+            // A segment may still contain entries that were purged.
             Some(purged) => index <= purged + 1,
             None => self.last.is_none() && index == 0,
         };
@@ -171,7 +173,7 @@ impl Log {
             self.places.clear();
             return Ok(());
         }
-        // openraft's first entry is 0 or 1, as the cluster was founded.
+        // openraft's first entry has index 0 or 1, depending on how the cluster was founded.
         if self.last.is_none() && index <= 1 {
             return Ok(());
         }
@@ -184,7 +186,7 @@ impl Log {
         ))
     }
 
-    /// The last entry that was ever here; the last purged one when none is left.
+    /// The ID of the last entry, or of the last purged entry if the log is empty.
     #[must_use]
     pub fn last(&self) -> Option<LogId> {
         self.last
@@ -196,13 +198,13 @@ impl Log {
         self.purged
     }
 
-    /// Bytes in segments.
+    /// The total size of all segments, in bytes.
     #[must_use]
     pub fn len_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.end as u64).sum()
     }
 
-    /// Where the entries of these indexes are, in order; those that are not there are left out.
+    /// The locations of the entries in `range`, in order. Missing entries are omitted.
     #[must_use]
     pub fn places(&self, range: std::ops::Range<u64>) -> Vec<(u64, EntryPlace)> {
         if range.start >= range.end {
@@ -210,19 +212,19 @@ impl Log {
         }
         self.places
             .range(range)
-            .map(|(index, place)| {
+            .map(|(index, location)| {
                 (
                     *index,
-                    EntryPlace(place.clone(), segment_path(&self.dir, place.segment)),
+                    EntryPlace(location.clone(), segment_path(&self.dir, location.segment)),
                 )
             })
             .collect()
     }
 
-    /// Appends encoded entries and makes them durable before it returns.
+    /// Appends encoded entries and makes them durable before returning.
     ///
     /// # Errors
-    /// `NoSpace` leaves the log as it was; anything else is fatal.
+    /// `NoSpace` leaves the log unchanged; any other error is fatal.
     pub fn append(&mut self, entries: &[(LogId, Vec<u8>)]) -> Result<()> {
         let Some((newest, _)) = entries.last() else {
             return Ok(());
@@ -231,20 +233,20 @@ impl Log {
         let (bytes, offsets) = frame::encode_entries(&encoded)?;
         let (file, segment, start) = self.write_frame(&bytes, newest.index)?;
         for ((id, bytes), offset) in entries.iter().zip(offsets) {
-            let place = Place {
+            let location = Place {
                 id: *id,
                 file: file.clone(),
                 segment,
                 offset: start + offset,
                 len: bytes.len(),
             };
-            self.places.insert(id.index, place);
+            self.places.insert(id.index, location);
         }
         self.last = Some(*newest);
         Ok(())
     }
 
-    /// Voids the entry of that index and all later ones, durably.
+    /// Durably voids the entry at `index` and all later ones.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -259,14 +261,14 @@ impl Log {
         self.last = self
             .places
             .last_key_value()
-            .map(|(_, place)| place.id)
+            .map(|(_, location)| location.id)
             .or(self.purged);
     }
 
-    /// Forgets entries up to this one, durably; whole segments of such are removed.
+    /// Durably purges the entries up to and including `upto`, and deletes segments that hold only purged entries.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// On an I/O error.
     pub fn purge(&mut self, upto: LogId) -> Result<()> {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
@@ -282,7 +284,7 @@ impl Log {
             .back()
             .is_some_and(|active| active.highest > 0 && active.highest <= upto.index)
         {
-            // What was purged must not stay on the disk until the last segment is full.
+            // Start a new segment, so that purged entries do not remain on disk until the active segment is full.
             self.begin_segment()?;
         }
         let mut removed = false;
@@ -294,7 +296,7 @@ impl Log {
         {
             if let Some(oldest) = self.segments.pop_front() {
                 durable::remove(&segment_path(&self.dir, oldest.number))?;
-                // One by one: after a crash no segment may be missing between others.
+                // Sync after each removal, so that a crash cannot leave a gap between segments.
                 durable::sync_dir(&self.dir)?;
                 removed = true;
             }
@@ -318,15 +320,15 @@ impl Log {
     /// Durably locks out programs that do not implement this cluster level.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// On an I/O error.
     pub fn raise_level(&mut self, level: u8) -> Result<()> {
         self.set_level(level.max(self.level & !SINGLE))
     }
 
-    /// The same, but a single controller remains one.
+    /// Like `raise_level`, but does not mark a single controller as a cluster member.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// On an I/O error.
     pub fn require_level(&mut self, level: u8) -> Result<()> {
         let single = if self.level() == 0 { SINGLE } else { 0 };
         self.set_level(self.level.max(level | single))
@@ -362,14 +364,14 @@ impl Log {
         let path = segment_path(&dir, active.number);
         if let Err(e) = active.file.write_all_at(bytes, start as u64) {
             let error = Error::io("append to", &path, e);
-            // Nothing of it was promised: away with what was written, so that a later frame can follow.
+            // The frame was not acknowledged. Remove the partial write, so that a later frame can follow.
             active
                 .file
                 .set_len(start as u64)
                 .map_err(|e| Error::io("truncate", &path, e))?;
             return Err(error);
         }
-        // After a failed sync nobody knows what is on disk: never tried again.
+        // After a failed sync the state on disk is unknown, so the sync is never retried.
         active.file.sync_data().map_err(|e| fatal_sync(&path, e))?;
         active.end = start + bytes.len();
         active.highest = active.highest.max(highest);
@@ -382,8 +384,9 @@ impl Log {
             None => segment_numbers(&self.dir)?.last().map_or(1, |last| last + 1),
         };
         let path = segment_path(&self.dir, number);
-        let made = File::create(&path).and_then(|file| file.write_all_at(&frame::segment_header(number), 0));
-        if let Err(e) = made {
+        let created =
+            File::create(&path).and_then(|file| file.write_all_at(&frame::segment_header(number), 0));
+        if let Err(e) = created {
             durable::remove(&path)?;
             return Err(Error::io("create", &path, e));
         }
@@ -407,20 +410,20 @@ impl EntryPlace {
         self.0.len
     }
 
-    /// Reads and checks the entry.
+    /// Reads and verifies the entry.
     ///
     /// # Errors
-    /// `Corrupt` when its sum is wrong.
+    /// `Corrupt` when its checksum does not match.
     pub fn read(&self) -> Result<Entry> {
         decode_entry(&self.read_bytes()?)
     }
 
     fn read_bytes(&self) -> Result<Vec<u8>> {
-        let Self(place, path) = self;
-        let mut bytes = vec![0; place.len + 8];
-        place
+        let Self(location, path) = self;
+        let mut bytes = vec![0; location.len + 8];
+        location
             .file
-            .read_exact_at(&mut bytes, place.offset as u64 - 8)
+            .read_exact_at(&mut bytes, location.offset as u64 - 8)
             .map_err(|e| Error::io("read", path, e))?;
         let entry = bytes.split_off(8);
         if frame::record_header(&entry)[..] != bytes[..] {
@@ -433,10 +436,10 @@ impl EntryPlace {
     }
 }
 
-/// An entry as bytes.
+/// Encodes an entry.
 ///
 /// # Errors
-/// Only for defects of ours.
+/// Only if there is a bug.
 pub fn encode_entry(entry: &Entry) -> Result<Vec<u8>> {
     crate::kv::encode(entry)
 }
@@ -482,7 +485,7 @@ fn segment_numbers(dir: &Path) -> Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// A small file's content under a sum.
+/// The content of a small record file, with its checksum.
 #[derive(Serialize, Deserialize)]
 struct Small {
     #[serde(with = "serde_bytes")]
@@ -490,28 +493,28 @@ struct Small {
     crc32c: u32,
 }
 
-/// Writes a small record durably, all or nothing.
+/// Writes a small record atomically and durably.
 ///
 /// # Errors
-/// When the disk refuses.
+/// On an I/O error.
 pub fn write_small<T: Serialize>(path: &Path, record: &T) -> Result<()> {
     durable::replace(path, &small_bytes(record)?)
 }
 
-/// The bytes of a small record's file.
+/// Encodes a small record as the content of its file.
 ///
 /// # Errors
-/// Only for defects of ours.
+/// Only if there is a bug.
 pub fn small_bytes<T: Serialize>(record: &T) -> Result<Vec<u8>> {
     let content = crate::kv::encode(record)?;
     let crc32c = crc32c::crc32c(&content);
     crate::kv::encode(&Small { content, crc32c })
 }
 
-/// The record at `path`; none when there is no file.
+/// Reads the small record at `path`; `None` if the file does not exist.
 ///
 /// # Errors
-/// `Corrupt` when it is not what was written.
+/// `Corrupt` when the file is damaged.
 pub fn read_small<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     durable::read(path)?
         .map(|bytes| decode_small(path, &bytes))
@@ -532,10 +535,10 @@ fn read_purged(path: &Path) -> Result<(u8, Option<LogId>)> {
 }
 
 fn decode_small<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T> {
-    let damaged = |why: String| {
+    let damaged = |reason: String| {
         Error::corrupt(
             path.display().to_string(),
-            format!("{why}; restore the node from its peers or a backup"),
+            format!("{reason}; restore the node from its peers or a backup"),
         )
     };
     let small: Small = crate::kv::decode(bytes).map_err(|e| damaged(e.to_string()))?;

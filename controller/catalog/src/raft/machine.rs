@@ -1,4 +1,4 @@
-//! The state machine as openraft wants it: `apply` over the catalog, snapshots as files.
+//! openraft's state machine: applies entries to the catalog, and stores snapshots as files.
 
 use super::{
     storage::storage_error,
@@ -27,30 +27,30 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// How long a snapshot of the catalog waits for room on the disk.
+/// Delay before a catalog snapshot is retried, for example after the disk was full.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
 
-/// The catalog under openraft.
+/// The catalog as an openraft state machine.
 #[derive(Clone)]
 pub struct Machine {
     store: Arc<CatalogStore>,
     snapshots: PathBuf,
     applied: Arc<watch::Sender<u64>>,
-    // Other nodes' entries carry time too: our own clock must not fall behind it.
+    // Entries from other nodes carry timestamps too, and the local catalog time must not fall behind them.
     time: Arc<Mutex<Option<Arc<CatalogTime>>>>,
     building: Arc<Mutex<()>>,
     /// Held while snapshot files are removed, or one is chosen and opened.
     listing: Arc<Mutex<()>>,
-    /// What openraft is told while there is no snapshot file; see [`Self::defer_snapshot`].
+    /// The snapshot reported to openraft while there is no snapshot file; see [`Self::defer_snapshot`].
     deferred: Option<SnapshotMeta<u64, openraft::BasicNode>>,
 }
 
 impl Machine {
-    /// Opens the catalog in `catalog` with its snapshots in `snapshots`; a damaged catalog, or one that is behind
-    /// the newest snapshot, is rebuilt from that snapshot. The log gives the rest.
+    /// Opens the catalog in `catalog`, with its snapshots in `snapshots`. A catalog that is damaged or older than the
+    /// newest snapshot is rebuilt from that snapshot. Later entries are replayed from the log.
     ///
     /// # Errors
-    /// When the snapshot is damaged too, or the disk refuses.
+    /// When the snapshot is damaged too, or on an I/O error.
     pub fn open(catalog: &Path, snapshots: &Path) -> Result<Self> {
         durable::create_dir(catalog)?;
         durable::create_dir(snapshots)?;
@@ -80,13 +80,13 @@ impl Machine {
         })
     }
 
-    /// The catalog below.
+    /// The underlying catalog store.
     #[must_use]
     pub fn store(&self) -> &Arc<CatalogStore> {
         &self.store
     }
 
-    /// Told the applied index after every batch.
+    /// Returns a receiver that gets the applied index after every batch.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
@@ -127,7 +127,7 @@ impl Machine {
         let mut last = before.last;
         let mut txn = Txn::new(&*self.store);
         let mut replies = Vec::with_capacity(entries.len());
-        let mut seen = 0;
+        let mut latest_time = 0;
         for entry in entries {
             last = Some(entry.log_id);
             replies.push(match entry.payload {
@@ -137,7 +137,7 @@ impl Machine {
                     Reply::Done
                 }
                 EntryPayload::Normal(proposal) => {
-                    seen = seen.max(proposal.time);
+                    latest_time = latest_time.max(proposal.time);
                     apply(&mut txn, entry.log_id.index, &proposal)?
                 }
             });
@@ -152,7 +152,7 @@ impl Machine {
             },
         )?;
         if let Some(time) = &*self.time.lock() {
-            time.observe(seen);
+            time.observe(latest_time);
         }
         Ok(replies)
     }
@@ -160,17 +160,17 @@ impl Machine {
     fn build(&self) -> Result<Snapshot<TypeConfig>> {
         let _one_at_a_time = self.building.lock();
         tracing::debug!(target: "holdfast::phase", phase = "raft-snapshot-build", index = self.store.applied_index());
-        let aside = self
+        let temp_path = self
             .snapshots
             .join(format!("building-{}.tmp", ulid::Ulid::generate()));
-        let header = match dump::write(&self.store, &aside) {
+        let header = match dump::write(&self.store, &temp_path) {
             Ok(header) => header,
             Err(e) => {
-                durable::remove(&aside)?;
+                durable::remove(&temp_path)?;
                 return Err(e);
             }
         };
-        let path = self.adopt(&aside, &header)?;
+        let path = self.adopt(&temp_path, &header)?;
         self.remove_superseded()?;
         Ok(Snapshot {
             meta: meta(&header),
@@ -178,14 +178,14 @@ impl Machine {
         })
     }
 
-    /// Gives a synced dump its name, durably.
-    fn adopt(&self, aside: &Path, header: &DumpHeader) -> Result<PathBuf> {
+    /// Durably renames a synced dump to its final snapshot name.
+    fn adopt(&self, temp_path: &Path, header: &DumpHeader) -> Result<PathBuf> {
         let path = self.snapshots.join(format!(
             "{:020}-{}.snap",
             header.applied.index(),
             header.snapshot_id
         ));
-        durable::rename_durably(aside, &path)?;
+        durable::rename_durably(temp_path, &path)?;
         Ok(path)
     }
 
@@ -198,6 +198,7 @@ impl Machine {
         durable::sync_dir(&self.snapshots)
     }
 
+    /// The snapshot files at or below the applied index, oldest first.
     fn reached_snapshots(&self) -> Result<Vec<PathBuf>> {
         let mut paths = snapshot_files(&self.snapshots)?;
         paths.retain(|path| snapshot_index(path) <= Some(self.store.applied_index()));
@@ -211,11 +212,11 @@ impl Machine {
             .join(format!("incoming-{}.tmp", ulid::Ulid::generate()))
     }
 
-    /// Verifies a received snapshot, syncs it and gives it its final name. This must precede the installation: openraft purges
-    /// the log concurrently, so a crash would otherwise leave neither log nor snapshot.
+    /// Verifies a received snapshot, syncs it and gives it its final name. This must precede the installation: openraft
+    /// purges the log concurrently, so a crash would otherwise leave neither log nor snapshot.
     ///
     /// # Errors
-    /// `Corrupt` for an invalid file; those of the disk.
+    /// `Corrupt` for an invalid file, or an I/O error.
     pub fn accept(&self, incoming: &Path) -> Result<Snapshot<TypeConfig>> {
         let header = dump::verify(incoming)?;
         std::fs::File::open(incoming)
@@ -238,15 +239,16 @@ impl Machine {
                 "it does not match the announced snapshot",
             ));
         }
-        let mut own = from.to_owned();
+        let mut local_path = from.to_owned();
         if !from.starts_with(&self.snapshots) {
-            own = self.incoming_path();
-            std::fs::copy(from, &own).map_err(|e| Error::io("copy", from, e))?;
+            local_path = self.incoming_path();
+            std::fs::copy(from, &local_path).map_err(|e| Error::io("copy", from, e))?;
         }
-        if own.extension().is_none_or(|extension| extension != "snap") {
-            own = self.accept(&own)?.snapshot.path;
+        if local_path.extension().is_none_or(|extension| extension != "snap") {
+            local_path = self.accept(&local_path)?.snapshot.path;
         }
-        self.store.replace(DumpReader::open(&own)?, header.applied)?;
+        self.store
+            .replace(DumpReader::open(&local_path)?, header.applied)?;
         self.remove_superseded()
     }
 }
@@ -295,11 +297,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
         })
         .await?;
         if let Some(time) = &*self.time.lock() {
-            let seen = self
+            let latest_time = self
                 .store
                 .catalog_time()
                 .map_err(|e| storage_error(ErrorSubject::StateMachine, ErrorVerb::Read, &e.to_string()))?;
-            time.observe(seen);
+            time.observe(latest_time);
         }
         self.applied.send_replace(self.store.applied_index());
         Ok(())
@@ -331,9 +333,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
         loop {
             let machine = self.clone();
             let built = tokio::task::spawn_blocking(move || machine.build()).await;
-            let failed = match built {
+            let failure = match built {
                 Ok(Ok(snapshot)) => return Ok(snapshot),
-                // A snapshot only makes the log shorter: without one the node goes on.
+                // A snapshot only shortens the log, so the node can keep running without one.
                 Ok(Err(error)) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Io) => {
                     tracing::error!(%error, retry_ms = SNAPSHOT_RETRY.as_millis(), "cannot write the catalog snapshot; will retry");
                     tokio::time::sleep(SNAPSHOT_RETRY).await;
@@ -345,7 +347,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
             return Err(storage_error(
                 ErrorSubject::Snapshot(None),
                 ErrorVerb::Write,
-                &failed,
+                &failure,
             ));
         }
     }
@@ -382,7 +384,7 @@ fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>> {
             files.push(path);
         }
     }
-    // The index leads the name, so that names sort like indexes.
+    // Names start with the index, so sorting by name sorts by index.
     files.sort();
     Ok(files)
 }
@@ -395,7 +397,7 @@ fn snapshot_index(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.split('-').next()?.parse().ok()
 }
 
-/// What a crash left half written.
+/// Removes the temporary files that a crash left behind.
 fn remove_leftovers(dir: &Path) -> Result<()> {
     for item in std::fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))? {
         let path = item.map_err(|e| Error::io("list", dir, e))?.path();

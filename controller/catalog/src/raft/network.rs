@@ -1,4 +1,4 @@
-//! The network of a node that runs without a cluster around it: every other node is unreachable.
+//! A stub Raft network for a node that runs outside a cluster: every other node is unreachable.
 
 use super::types::{TypeConfig, Vote};
 use openraft::{
@@ -9,11 +9,11 @@ use openraft::{
 };
 use std::future::Future;
 
-/// Makes the connection to one other node.
+/// Creates the stub connections to other nodes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Peers;
 
-/// The way to one other node.
+/// A stub connection to another node. Every request fails.
 #[derive(Debug)]
 pub struct Peer {
     target: u64,

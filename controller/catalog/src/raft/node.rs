@@ -1,4 +1,4 @@
-//! Starting a node: open its storage, found or rejoin its cluster, keep its log short.
+//! Starts a Raft node: opens its storage, founds or rejoins its cluster, and compacts its log.
 
 use super::{
     catalog::Catalog,
@@ -18,34 +18,35 @@ use holdfast_core::{Clock, message};
 use openraft::{BasicNode, Config, RaftNetworkFactory, SnapshotPolicy};
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
-/// Heartbeats of a leader, milliseconds. Generous: an fsync may take hundreds of them on a bad day.
+/// The leader's heartbeat interval. It is generous, because an fsync can take hundreds of milliseconds.
 const HEARTBEAT_MS: u64 = 500;
 /// A voter refuses candidates for this long after a heartbeat. Reads do not rely on it. openraft uses the same
 /// value as the timeout of a vote, which takes the voter two syncs.
 pub const LEASE_MS: u64 = 1200;
-/// Entries kept behind a snapshot, for followers that are a little behind. openraft also keeps those that it is sending.
+/// Number of entries retained before a snapshot, for followers that lag slightly. openraft also retains those that it
+/// is sending.
 const ENTRIES_KEPT: u64 = 256;
 /// How long the daily purge waits for followers, which would otherwise need a snapshot.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A snapshot is built when this many bytes of entries were written since the last.
+/// A snapshot is built when this many bytes of entries have been written since the last one.
 pub const SNAPSHOT_LOG_BYTES: u64 = 32 << 20;
-/// And after this time, if anything was; then no entry is kept: what the catalog forgot, such as keys that were wrapped for joining
-/// hosts, leaves the log.
+/// A snapshot is also built after this time, if anything was written. The log is then purged completely, so that it
+/// does not retain data that the catalog has deleted, such as keys wrapped for joining hosts.
 const SNAPSHOT_EVERY: Duration = Duration::from_secs(24 * 3600);
-/// A snapshot that takes longer to build is not waited for.
+/// Maximum time to wait for a snapshot to be built.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A node alone leads within this time.
+/// Maximum time for a single node to become the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How to start a node.
+/// Options for starting a node.
 pub struct NodeOptions {
-    /// Its id in the cluster.
+    /// The node's ID in the cluster.
     pub id: u64,
-    /// Where others reach it, `host:port`.
+    /// The address at which other nodes reach it, as `host:port`.
     pub address: String,
     /// Bytes of entries between snapshots.
     pub snapshot_log_bytes: u64,
-    /// Time.
+    /// The source of time.
     pub clock: Arc<dyn Clock>,
 }
 
@@ -58,17 +59,16 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens what is under `data_dir` and starts the node. With `seed`, a node without any state founds a cluster
-    /// of its own; without, it waits to be added to one.
+    /// Opens the state in `data_dir` and starts the node. If `seed` is given, a node without state founds a new
+    /// cluster; otherwise it waits to be added to one.
     ///
     /// # Errors
-    /// `Corrupt` when state is damaged beyond what the node mends itself; `Conflict` when the state is another
-    /// cluster's.
+    /// `Corrupt` when the state is damaged beyond automatic repair; `Conflict` when it belongs to another cluster.
     pub async fn start(data_dir: &Path, options: NodeOptions, seed: Option<Meta>) -> Result<Self> {
         Self::start_with(data_dir, options, seed, Peers).await
     }
 
-    /// The same, with a transport to other nodes.
+    /// Like `start`, with a transport to other nodes.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -83,7 +83,7 @@ impl Node {
             data_dir.join("catalog"),
             data_dir.join("snapshots"),
         );
-        // Both read whole files.
+        // Both calls block while they read entire files.
         let (mut log, mut machine) = tokio::task::spawn_blocking(move || -> Result<_> {
             Ok((
                 LogStore::open(&raft_dir)?,
@@ -113,7 +113,7 @@ impl Node {
             enable_elect: false,
             election_timeout_min: LEASE_MS - 1,
             election_timeout_max: LEASE_MS,
-            // By bytes, not by entries: see `build_snapshots`.
+            // Snapshots are triggered by bytes, not by the number of entries; see `build_snapshots`.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: ENTRIES_KEPT,
             ..Config::default()
@@ -158,14 +158,15 @@ impl Node {
         Ok(node)
     }
 
+    /// Initialises the catalog of a new cluster, unless it is already initialised for this cluster.
     async fn found(&self, raft: &Raft, meta: Meta) -> Result<()> {
         raft.wait(Some(LEADER_TIMEOUT))
             .metrics(|metrics| metrics.current_leader.is_some(), "a leader")
             .await
             .map_err(|e| Error::Unavailable(e.to_string()))?;
         match self.catalog.view().meta()? {
-            Some(there) if there.cluster == meta.cluster => Ok(()),
-            // Says so when it is another cluster's.
+            Some(existing) if existing.cluster == meta.cluster => Ok(()),
+            // `Init` is refused if the catalog belongs to another cluster.
             _ => self
                 .catalog
                 .propose(Actor::System, None, Command::Init { meta })
@@ -174,38 +175,38 @@ impl Node {
         }
     }
 
-    /// The handle for everything else.
+    /// The handle for reading and changing the catalog.
     #[must_use]
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
     }
 
-    /// The log below, for metrics.
+    /// The underlying log, for metrics.
     #[must_use]
     pub fn log(&self) -> &LogStore {
         &self.log
     }
 
-    /// The state machine below, for metrics.
+    /// The underlying state machine, for metrics.
     #[must_use]
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// Stops the node; everything acknowledged is on disk already.
+    /// Stops the node. All acknowledged entries are already on disk.
     pub async fn shutdown(self) {
         self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
         if let Err(e) = self.catalog.raft().shutdown().await {
             tracing::warn!(error = %e, "the Raft node did not shut down cleanly");
         }
-        // They hold the catalog until they are gone.
+        // The tasks keep the catalog open until they have exited.
         for task in self.tasks {
             let _ = task.await;
         }
     }
 }
 
-/// A single voter need not wait for an election timeout: nobody else could lead.
+/// Starts an election at once if this node is the only voter, because no other node could become the leader.
 async fn elect_alone(raft: &Raft, id: u64) -> Result<()> {
     let is_alone = raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([id]));
     if is_alone.await.map_err(stopped)? {
@@ -214,44 +215,43 @@ async fn elect_alone(raft: &Raft, id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Builds a snapshot whenever enough bytes of entries were written; openraft then purges the log behind it.
+/// Builds a snapshot whenever enough bytes of entries have been written. openraft then purges the log up to the
+/// snapshot.
 async fn build_snapshots(
     raft: Raft,
     log: LogStore,
     mut applied: tokio::sync::watch::Receiver<u64>,
     every_bytes: u64,
 ) {
-    // What an earlier process left in the log counts too.
-    let mut since = log.written_bytes();
-    let mut carried = log.len_bytes();
-    let mut built = tokio::time::Instant::now();
+    // Entries that an earlier process left in the log count too.
+    let mut written_at_snapshot = log.written_bytes();
+    let mut inherited = log.len_bytes();
+    let mut built_at = tokio::time::Instant::now();
     while applied.changed().await.is_ok() {
         let written = log.written_bytes();
-        let is_daily = built.elapsed() >= SNAPSHOT_EVERY;
-        if written - since + carried < every_bytes && !is_daily {
+        let is_daily = built_at.elapsed() >= SNAPSHOT_EVERY;
+        if written - written_at_snapshot + inherited < every_bytes && !is_daily {
             continue;
         }
-        let asked = if is_daily {
+        let requested = if is_daily {
             let index = *applied.borrow();
             clear_log(&raft, index).await
         } else {
             raft.trigger().snapshot().await
         };
-        if let Err(e) = asked {
+        if let Err(e) = requested {
             tracing::warn!(error = %e, "cannot request a catalog snapshot");
             return;
         }
-        since = written;
-        carried = 0;
-        built = tokio::time::Instant::now();
+        written_at_snapshot = written;
+        inherited = 0;
+        built_at = tokio::time::Instant::now();
     }
 }
 
-/// Builds a snapshot and forgets all entries up to the one that was applied last. A follower that still needs one gets the snapshot.
-pub async fn clear_log(
-    raft: &Raft,
-    applied: u64,
-) -> std::result::Result<(), openraft::error::Fatal<u64>> {
+/// Builds a snapshot and purges all entries up to `applied`. A follower that still needs one of them receives the
+/// snapshot.
+pub async fn clear_log(raft: &Raft, applied: u64) -> std::result::Result<(), openraft::error::Fatal<u64>> {
     raft.trigger().snapshot().await?;
     let built = raft
         .wait(Some(SNAPSHOT_TIMEOUT))
@@ -285,7 +285,8 @@ pub async fn clear_log(
     }
 }
 
-/// A node whose storage failed or whose core panicked cannot recover; a new process checks and repairs what is on disk.
+/// Aborts the process if the node's storage fails or its core panics. The node cannot recover in place; a new process
+/// checks and repairs the state on disk.
 async fn stop_when_broken(raft: Raft) {
     if let Some(error) = failure(&raft).await {
         tracing::error!(%error, "the Raft node failed; exiting");
@@ -294,7 +295,7 @@ async fn stop_when_broken(raft: Raft) {
     }
 }
 
-/// Waits until the Raft core has ended, and returns why; none after a shutdown.
+/// Waits until the Raft core has stopped and returns the error; `None` after a regular shutdown.
 async fn failure(raft: &Raft) -> Option<openraft::error::Fatal<u64>> {
     // A panic closes the channel without a last report, so only a call to the core reveals the cause.
     let _ = raft

@@ -1,5 +1,5 @@
-//! The log as openraft wants it: one thread writes, groups what waits under one sync, and stops the
-//! process when the disk fails, because a node that cannot trust its log may not vote.
+//! openraft's log storage. A single thread does all writes and groups queued appends under one sync. It stops the
+//! process when the disk fails, because a node that cannot trust its log must not vote.
 
 use super::{
     log::{self, EntryPlace, Log},
@@ -30,17 +30,18 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Writes that wait for the disk; openraft waits when there are more.
+/// Capacity of the write queue. openraft waits while it is full.
 const QUEUE: usize = 256;
-/// Most appends that share one sync.
+/// Maximum number of appends that share one sync.
 const GROUP: usize = 64;
-/// Most entries read at a time.
+/// Maximum number of entries read at a time.
 const READ_BATCH: u64 = 512;
 /// A batch for a follower ends after this many bytes, so that a slow link makes steady progress.
 const READ_BATCH_BYTES: usize = 128 * 1024;
-/// Pause before a full disk is tried again.
+/// Pause before a write to a full disk is retried.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 
+/// A request to the writer thread.
 enum Op {
     Append(Vec<(LogId, Vec<u8>)>, LogFlushed<TypeConfig>),
     Truncate(u64, oneshot::Sender<()>),
@@ -48,10 +49,10 @@ enum Op {
     Vote(Vote, oneshot::Sender<()>),
 }
 
-/// What readers and the writer share. Sections under the lock are short and do no I/O but the writer's own.
+/// State shared by the readers and the writer. Critical sections are short, and only the writer does I/O in them.
 struct Shared {
     log: Mutex<Log>,
-    // Entries that are handed over but not on disk yet: they must be readable already.
+    // Entries that are queued but not yet on disk. They must already be readable.
     waiting: Mutex<BTreeMap<u64, Entry>>,
     written_bytes: AtomicU64,
     disk_full: AtomicBool,
@@ -67,16 +68,16 @@ pub struct LogStore {
     committed: Arc<File>,
     committed_path: PathBuf,
     last: Arc<Mutex<Option<LogId>>>,
-    /// This node, if it must not resume leadership after a restart.
+    /// This node's ID, if it must not resume leadership after a restart.
     demoted: Option<u64>,
 }
 
 impl LogStore {
-    /// Opens the log, vote and committed files in `dir` and starts the writing thread, which ends when the last
-    /// handle is dropped.
+    /// Opens the log, vote and committed files in `dir` and starts the writer thread, which exits when the last handle
+    /// is dropped.
     ///
     /// # Errors
-    /// `Corrupt` when anything that was acknowledged is damaged or missing.
+    /// `Corrupt` when acknowledged data is damaged or missing.
     pub fn open(dir: &Path) -> Result<Self> {
         crate::durable::create_dir(dir)?;
         let log = Log::open(&dir.join("log"))?;
@@ -89,7 +90,7 @@ impl LogStore {
             .open(&committed_path)
             .map_err(|e| Error::io("open", &committed_path, e))?;
         let vote_path = dir.join("vote");
-        // Damage is better found now than in an election.
+        // Detect a damaged vote file now rather than during an election.
         log::read_small::<Vote>(&vote_path)?;
         let last = log.last();
         let shared = Arc::new(Shared {
@@ -132,7 +133,7 @@ impl LogStore {
         Ok(store)
     }
 
-    /// Bytes of entries written since the process began.
+    /// Bytes of entries written since the process started.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {
         self.shared.written_bytes.load(Ordering::Relaxed)
@@ -164,7 +165,7 @@ impl LogStore {
     /// See [`Log::raise_level`]. Blocks on the disk.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// On an I/O error.
     pub fn raise_level(&self, level: u8) -> Result<()> {
         self.shared.log.lock().raise_level(level)
     }
@@ -174,13 +175,13 @@ impl LogStore {
         self.shared.log.lock().require_level(level)
     }
 
-    /// Makes a cluster member that was the leader win a new election first. Its commit index is not synced, so it could
-    /// otherwise serve stale reads.
+    /// Forces a cluster member that was the leader to win a new election before it leads again. Its commit index is not
+    /// synced, so it could otherwise serve stale reads.
     pub(super) fn demote(&mut self, id: u64) {
         self.demoted = (self.level() > 0).then_some(id);
     }
 
-    /// Whether appends wait for space.
+    /// Whether appends are blocked because the disk is full.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         self.shared.disk_full.load(Ordering::Relaxed)
@@ -188,9 +189,10 @@ impl LogStore {
 
     async fn run(&self, op: impl FnOnce(oneshot::Sender<()>) -> Op) -> Result<(), StorageError> {
         let (done, wait) = oneshot::channel();
-        let gone = || storage_error(ErrorSubject::Logs, ErrorVerb::Write, "the log thread has exited");
-        self.ops.send(op(done)).await.map_err(|_| gone())?;
-        wait.await.map_err(|_| gone())
+        let thread_exited =
+            || storage_error(ErrorSubject::Logs, ErrorVerb::Write, "the log thread has exited");
+        self.ops.send(op(done)).await.map_err(|_| thread_exited())?;
+        wait.await.map_err(|_| thread_exited())
     }
 
     fn load_committed(&self) -> Option<LogId> {
@@ -222,15 +224,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if start >= end {
             return Ok(Vec::new());
         }
-        // Waiting first: what leaves it while we look is on disk by then.
-        let waiting: BTreeMap<u64, Entry> = self
+        // Read the pending entries first. Any entry that has left this map is already on disk.
+        let pending: BTreeMap<u64, Entry> = self
             .shared
             .waiting
             .lock()
             .range(start..end)
             .map(|(index, entry)| (*index, entry.clone()))
             .collect();
-        let from_disk_end = waiting.first_key_value().map_or(end, |(first, _)| *first);
+        let from_disk_end = pending.first_key_value().map_or(end, |(first, _)| *first);
         let places: Vec<(u64, EntryPlace)> = if start < from_disk_end {
             let shared = self.shared.clone();
             // The writer holds the lock while it syncs.
@@ -240,12 +242,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         } else {
             Vec::new()
         };
-        let mut entries = Vec::with_capacity(places.len() + waiting.len());
+        let mut entries = Vec::with_capacity(places.len() + pending.len());
         for (_, place) in places {
-            // A leader that read on after this could damage its followers.
+            // A leader that continued after a failed read could corrupt its followers.
             entries.push(place.read().unwrap_or_else(|e| die(&e)));
         }
-        entries.extend(waiting.into_values());
+        entries.extend(pending.into_values());
         Ok(entries)
     }
 
@@ -300,8 +302,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }))
     }
 
-    /// Written in place, without a sync: losing it costs nothing, since what is committed is found anew in the
-    /// log; but when it is there, an end of the log that went missing is noticed at open.
+    /// Writes the commit index in place, without a sync. Losing it is harmless, because it is determined again from the
+    /// log. If it survives, `open` uses it to detect a log whose end is missing.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let Some(committed) = committed else { return Ok(()) };
         let failed = |text: String| storage_error(ErrorSubject::Store, ErrorVerb::Write, &text);
@@ -312,7 +314,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .to_vec();
         bytes.extend_from_slice(&crc32c::crc32c(&content).to_le_bytes());
         bytes.extend_from_slice(&content);
-        // A full disk must not stop the node for this.
+        // This write is optional, so a full disk must not stop the node here.
         if let Err(e) = self.committed.write_all_at(&bytes, 0) {
             tracing::warn!(error = %e, path = %self.committed_path.display(), "cannot record the commit index");
         }
@@ -330,12 +332,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let mut encoded = Vec::new();
         {
-            let mut waiting = self.shared.waiting.lock();
+            let mut pending = self.shared.waiting.lock();
             for entry in entries {
                 let bytes = log::encode_entry(&entry)
                     .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Write, &e.to_string()))?;
                 encoded.push((entry.log_id, bytes));
-                waiting.insert(entry.log_id.index, entry);
+                pending.insert(entry.log_id.index, entry);
             }
         }
         if let Some((newest, _)) = encoded.last() {
@@ -367,7 +369,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// The only one who writes.
+/// The writer thread, which performs all queued writes.
 struct Writer {
     shared: Arc<Shared>,
     queue: mpsc::Receiver<Op>,
@@ -402,7 +404,7 @@ impl Writer {
                 }
                 Op::Truncate(index, done) => {
                     self.until_space(|log| log.truncate(index));
-                    // Whoever asked may be gone; what was asked is done all the same.
+                    // The caller may have stopped waiting. The operation is complete either way.
                     let _ = done.send(());
                 }
                 Op::Purge(upto, done) => {
@@ -425,25 +427,25 @@ impl Writer {
         if let (Some((first, _)), Some((last, _))) = (batch.first(), batch.last()) {
             tracing::debug!(target: "holdfast::phase", phase = "raft-append", first = first.index, last = last.index);
         }
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         self.until_space(|log| log.append(batch));
-        let took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.shared.sync_millis.store(took, Ordering::Relaxed);
+        let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.shared.sync_millis.store(elapsed_ms, Ordering::Relaxed);
         let bytes: usize = batch.iter().map(|(_, bytes)| bytes.len()).sum();
         self.shared
             .written_bytes
             .fetch_add(bytes as u64, Ordering::Relaxed);
-        let mut waiting = self.shared.waiting.lock();
+        let mut pending = self.shared.waiting.lock();
         for (id, _) in batch {
-            waiting.remove(&id.index);
+            pending.remove(&id.index);
         }
     }
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "the log's own thread, and nothing can go on without space"
+        reason = "runs on the log's own thread, and no write can proceed without free space"
     )]
-    /// Does it; waits while the disk is full; stops the process on any other failure.
+    /// Runs `write`, and retries it while the disk is full. Any other failure aborts the process.
     fn until_space(&self, mut write: impl FnMut(&mut Log) -> Result<()>) {
         loop {
             match write(&mut self.shared.log.lock()) {
@@ -459,7 +461,7 @@ impl Writer {
                 Err(e) => die(&e),
             }
             if self.queue.is_closed() {
-                // The node stops; nothing was acknowledged.
+                // The node is shutting down, and the write was not acknowledged.
                 return;
             }
             std::thread::sleep(FULL_DISK_PAUSE);
@@ -467,7 +469,7 @@ impl Writer {
     }
 }
 
-/// Ends the process at once: what it would say from now on could be wrong.
+/// Aborts the process, because any further answer from this node could be wrong.
 fn die(error: &Error) -> ! {
     tracing::error!(%error, "the Raft log failed; exiting");
     message!("holdfast-controller: the Raft log failed; exiting: {error}");

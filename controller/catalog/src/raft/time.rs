@@ -1,4 +1,4 @@
-//! Catalog time: what entries are stamped with. It never goes back.
+//! Catalog time, the clock that timestamps log entries. It never goes backwards.
 
 use holdfast_core::{Clock, UnixMillis};
 use parking_lot::Mutex;
@@ -7,23 +7,25 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-/// Steps of the wall clock that are followed: forwards at once, backwards by going slower until both agree. Larger ones are mistakes.
+/// The largest step of the wall clock that catalog time follows. It follows a forward step at once, and a backward step
+/// by running slower until both clocks agree. Larger steps are treated as errors.
 const FOLLOWED_MS: u64 = 24 * 3600 * 1000;
-/// How long the way from one anchor is.
+/// How long an anchor is used before it is renewed.
 const ANCHORED_MS: u64 = 1000;
 
-/// The leader's idea of now: carried by the boot clock, close to the wall clock where that makes no large steps.
+/// The leader's clock. It advances with the boot clock, and tracks the wall clock unless that makes a large step.
 pub struct CatalogTime {
     clock: Arc<dyn Clock>,
     anchor: Mutex<Anchor>,
-    /// Boot time until which it was told how much has passed.
+    /// The boot time up to which elapsed time has been reported.
     counted_until: AtomicU64,
 }
 
+/// A catalog time and the boot time at which it applied. Later times are extrapolated from it.
 struct Anchor {
     catalog: UnixMillis,
     boot_millis: u64,
-    /// What was returned last.
+    /// The time that was last returned.
     told: UnixMillis,
 }
 
@@ -44,38 +46,39 @@ impl CatalogTime {
         }
     }
 
-    /// Now, not before anything returned or observed earlier.
+    /// The current time. It is never earlier than a time that was returned or observed before.
     #[must_use]
     pub fn now(&self) -> UnixMillis {
         let mut anchor = self.anchor.lock();
         let (boot, wall) = (boot_millis(&*self.clock), self.clock.wall());
-        let passed = boot.saturating_sub(anchor.boot_millis);
-        let carried = anchor.catalog.saturating_add(passed);
-        let now = if wall.abs_diff(carried) > FOLLOWED_MS {
-            carried
+        let elapsed = boot.saturating_sub(anchor.boot_millis);
+        let extrapolated = anchor.catalog.saturating_add(elapsed);
+        let now = if wall.abs_diff(extrapolated) > FOLLOWED_MS {
+            extrapolated
         } else {
-            wall.max(anchor.catalog.saturating_add(passed / 2))
+            wall.max(anchor.catalog.saturating_add(elapsed / 2))
         };
         anchor.told = anchor.told.max(now);
-        if passed >= ANCHORED_MS {
+        if elapsed >= ANCHORED_MS {
             (anchor.catalog, anchor.boot_millis) = (anchor.told, boot);
         }
         anchor.told
     }
 
-    /// Milliseconds since [`Self::take_elapsed`] was last asked, or the beginning.
+    /// Milliseconds since the last call of [`Self::take_elapsed`], or since creation.
     #[must_use]
     pub fn elapsed(&self) -> u64 {
         boot_millis(&*self.clock).saturating_sub(self.counted_until.load(Ordering::Relaxed))
     }
 
-    /// The same, and it begins anew: each millisecond is told once. What an entry that fails was told is lost, and delays what waits.
+    /// Returns the elapsed time and resets it, so that each millisecond is reported once. If the entry that carries it
+    /// fails, that time is lost, which delays everything that waits for counted time.
     pub fn take_elapsed(&self) -> u64 {
         let now = boot_millis(&*self.clock);
         now.saturating_sub(self.counted_until.fetch_max(now, Ordering::Relaxed))
     }
 
-    /// A time that another leader stamped: now is not before it.
+    /// Advances the clock to at least `seen`, a timestamp from another leader.
     pub fn observe(&self, seen: UnixMillis) {
         if seen > self.now() {
             *self.anchor.lock() = Anchor {
@@ -92,7 +95,7 @@ impl CatalogTime {
         i64::try_from(i128::from(self.clock.wall()) - i128::from(self.now())).unwrap_or(i64::MAX)
     }
 
-    /// The clocks below.
+    /// The underlying system clocks.
     #[must_use]
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
@@ -130,7 +133,7 @@ mod tests {
         let clock = Arc::new(ManualClock::new(100 * HOUR));
         let time = CatalogTime::new(clock.clone(), 102 * HOUR);
         let mut before = time.now();
-        // Two hours ahead, since some earlier start was; after four hours that is over.
+        // An earlier start left catalog time two hours ahead. The wall clock catches up after four hours.
         for _ in 0..4 * 360 {
             clock.advance(Duration::from_secs(10));
             let now = time.now();

@@ -1,10 +1,10 @@
-//! The types that openraft is used with.
+//! The controller's type configuration for openraft, and aliases of openraft's generic types.
 
 use crate::{Proposal, Reply};
 use std::path::PathBuf;
 
 openraft::declare_raft_types!(
-    /// Proposals go in, replies come out, snapshots are files.
+    /// Requests are proposals, responses are replies, and snapshots are files.
     pub TypeConfig:
         D = Proposal,
         R = Reply,
@@ -14,18 +14,18 @@ openraft::declare_raft_types!(
         SnapshotData = SnapshotFile,
 );
 
-/// One entry.
+/// A log entry.
 pub type Entry = openraft::Entry<TypeConfig>;
 /// A vote.
 pub type Vote = openraft::Vote<u64>;
-/// Errors of storage, fatal to the node.
+/// A storage error, which is fatal to the node.
 pub type StorageError = openraft::StorageError<u64>;
 /// The running node.
 pub type Raft = openraft::Raft<TypeConfig>;
 
-/// A snapshot: a whole file, checked when it is read.
+/// A snapshot stored as one file, which is verified when it is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// Where it is.
+    /// The path of the file.
     pub path: PathBuf,
 }

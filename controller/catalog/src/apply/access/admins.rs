@@ -1,4 +1,4 @@
-//! Administrators: which of their certificates still count.
+//! Tracks which certificates of each administrator are still valid.
 
 use super::approvals;
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
 };
 use holdfast_core::ErrorKind;
 
-/// Certificates of an admin that are older than this one count no more.
+/// Records a renewal, which invalidates the administrator's older certificates.
 pub(crate) fn renew<R: Read>(cx: &mut Context<'_, '_, R>, admin: &Admin) -> Outcome<()> {
     if let Some(known) = cx.txn.admin(&admin.name)?
         && known.incarnation > admin.incarnation

@@ -16,9 +16,9 @@ use holdfast_core::ErrorKind;
 
 /// How long a request waits for a decision, and how long an approval can then be used.
 const LIFETIME_MS: u64 = 24 * 3600 * 1000;
-/// Most open requests of one requester.
+/// Maximum number of open requests per requester.
 const OPEN_MAX: usize = 100;
-/// Longest description of an operation, in bytes.
+/// Maximum size of an operation's details, in bytes.
 const DETAILS_MAX: usize = 64 * 1024;
 
 /// Runs a command, and undoes it if it lacks a required approval. Running it first means that nobody is asked to approve
@@ -48,7 +48,7 @@ pub(crate) fn guard<R: Read>(
     }
     cx.txn.roll_back();
     cx.txn.begin_command();
-    let what = format!("{} {}", operation.action, operation.object);
+    let description = format!("{} {}", operation.action, operation.object);
     let similar = open
         .iter()
         .rfind(|approval| approval.approved_by.is_some() && approval.operation.action == operation.action);
@@ -69,7 +69,7 @@ pub(crate) fn guard<R: Read>(
         format!(
             "approval {id} is required for {}; ask another administrator to run `holdfastctl approve {id}`, then \
              repeat this command{note}",
-            what.trim_end()
+            description.trim_end()
         ),
     )))
 }
@@ -116,7 +116,7 @@ pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: boo
     if !cx.txn.can_approve(actor, &approval)? {
         let requester = &approval.requested_by;
         let person = cx.txn.person(actor)?;
-        let why = if actor == requester {
+        let reason = if actor == requester {
             "you cannot approve your own request".to_owned()
         } else if person == cx.txn.person(requester)? {
             format!(
@@ -128,7 +128,7 @@ pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: boo
         };
         return refuse(
             ErrorKind::Denied,
-            format!("{why}; ask another administrator to approve request {id}"),
+            format!("{reason}; ask another administrator to approve request {id}"),
         );
     }
     if approval.approved_by.is_none() {

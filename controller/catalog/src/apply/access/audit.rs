@@ -1,4 +1,4 @@
-//! The audit trail: every operator action, refused ones too, chained by hashes.
+//! Writes the audit trail: a hash chain of every operator action, including refused ones.
 
 use crate::{
     apply::is_audited,
@@ -14,14 +14,14 @@ pub(super) use holdfast_net::audit::chain;
 use holdfast_net::audit::{OK, REFUSED};
 use serde::{Deserialize, Serialize};
 
-/// The end of the chain.
+/// The sequence number and hash of the newest audit record.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Head {
     sequence: u64,
     hash: [u8; 32],
 }
 
-/// Writes the record of this entry, if it is one that is audited.
+/// Appends an audit record for this entry, if the entry is audited.
 pub(crate) fn record<R: Read>(
     txn: &mut Txn<'_, R>,
     now: UnixMillis,
@@ -59,7 +59,7 @@ pub(crate) fn record<R: Read>(
     txn.put(keys::audit(audit.sequence), &audit)
 }
 
-/// What a command does, and to what, as audit records say it. Never a secret.
+/// Returns the action and object of a command's audit record. They never contain a secret.
 fn describe(command: &Command) -> (&'static str, String) {
     match command {
         Command::Init { meta } => ("cluster.init", meta.name.clone()),
@@ -152,7 +152,7 @@ fn describe(command: &Command) -> (&'static str, String) {
                 ("drill.job", format!("{agent} ({job})"))
             }
             crate::model::JobWork::Restore(spec) => (
-                if spec.options.as_ref().is_some_and(|asked| asked.dry_run) {
+                if spec.options.as_ref().is_some_and(|options| options.dry_run) {
                     "restore.plan"
                 } else {
                     "restore.run"

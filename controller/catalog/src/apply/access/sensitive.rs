@@ -18,18 +18,18 @@ const DELETE_SNAPSHOT: &str = "snapshot.delete";
 const ONLY_SNAPSHOT: &str = "this is the only snapshot of its source";
 const NEWEST_SNAPSHOT: &str = "this is the newest snapshot of its source";
 
-/// Whether a request for `shown` also covers `wanted`. A warning that no longer applies, for example after a new
-/// backup, does not invalidate the approval of a deletion.
-pub(super) fn covers(shown: &Operation, wanted: &Operation) -> bool {
+/// Whether the approval of `approved` also covers `requested`. A warning that no longer applies, for example after a
+/// new backup, does not invalidate the approval of a deletion.
+pub(super) fn covers(approved: &Operation, requested: &Operation) -> bool {
     let risk = |operation: &Operation| {
         [NEWEST_SNAPSHOT, ONLY_SNAPSHOT]
             .iter()
             .position(|warning| operation.details.contains(warning))
     };
-    shown.action == wanted.action
-        && shown.object == wanted.object
-        && (shown.details == wanted.details
-            || (shown.action == DELETE_SNAPSHOT && risk(shown) > risk(wanted)))
+    approved.action == requested.action
+        && approved.object == requested.object
+        && (approved.details == requested.details
+            || (approved.action == DELETE_SNAPSHOT && risk(approved) > risk(requested)))
 }
 
 /// The operation to approve, or `None` if the command needs no approval. Reads the state before the command.
@@ -125,7 +125,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         Command::Access(AccessChange::SetRule { required: false }) => needs("approval.disable", "", json!({})),
         Command::Access(AccessChange::Authorize(operation)) => Some(operation.clone()),
 
-        // These destroy nothing. Revocation must not wait for a second person.
+        // These commands destroy nothing. Revocation must not wait for a second person.
         Command::Access(_)
         | Command::Drill(_)
         | Command::AddAdminKey { .. }
@@ -237,7 +237,7 @@ fn new_user(view: &impl Queries, spec: &UserSpec) -> Result<Option<Operation>> {
     Ok(needs("user.create", &spec.name, details))
 }
 
-/// A policy as retention uses it.
+/// A policy document and the time zone in which retention evaluates it.
 struct Plan {
     document: String,
     /// `None` for the built-in policy, which follows the controller's zone.
@@ -259,8 +259,8 @@ impl Plan {
         }
     }
 
-    /// The policy for a comparison with `other`. The zone of the built-in policy is not recorded, so against it only a
-    /// zone that the document names counts, and it counts as a change.
+    /// Parses the policy for a comparison with `other`. The time zone of the built-in policy is not recorded. In a
+    /// comparison with that policy, only a zone set in the document is used, and it counts as a change.
     fn policy(&self, other: Option<&Self>) -> Option<Policy> {
         let mut policy = Policy::from_json(&self.document).ok()?;
         if other.is_some_and(|other| other.time_zone.is_some()) {
@@ -280,7 +280,7 @@ fn stored_policy(view: &impl Queries, name: &Name) -> Result<Option<Plan>> {
     Ok(stored.or_else(|| (name.as_str() == STANDARD).then(|| Plan::built_in(name))))
 }
 
-/// The operation, if an existing source gets a weaker policy or any change to what it backs up.
+/// Returns the operation to approve if an existing source gets a weaker policy, or if the data it backs up changes.
 fn changed_source(
     view: &impl Queries,
     name: &SourceRef,
@@ -297,15 +297,15 @@ fn changed_source(
         spec: source.spec.as_ref(),
         limits: &source.limits,
     };
-    let old_policy = view.source_plan(name)?.map(|plan| plan.policy);
+    let old_policy = view.source_plan(name)?.map(|load_policy| load_policy.policy);
     let inherited = view.group_of(name)?.and_then(|group| group.spec.policy);
     let new_policy = match change {
         PolicyChange::Keep | PolicyChange::Standard => old_policy.as_ref(),
         PolicyChange::None => inherited.as_ref(),
         PolicyChange::Is(name) => Some(name),
     };
-    let plan = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
-    let (before, after) = (plan(old_policy.as_ref())?, plan(new_policy)?);
+    let load_policy = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
+    let (before, after) = (load_policy(old_policy.as_ref())?, load_policy(new_policy)?);
     let keeps_policy = old_policy.as_ref() == new_policy
         || after
             .as_ref()
@@ -314,9 +314,9 @@ fn changed_source(
         return Ok(None);
     }
     // Backups use the settings, which an API client can send independently of the document.
-    let shown = |settings: &Settings<'_>, plan: Option<Plan>| -> Result<Value> {
+    let shown = |settings: &Settings<'_>, load_policy: Option<Plan>| -> Result<Value> {
         let mut shown = value(settings)?;
-        shown["policy"] = plan.map_or_else(|| "none".into(), |plan| plan.shown());
+        shown["policy"] = load_policy.map_or_else(|| "none".into(), |load_policy| load_policy.shown());
         Ok(shown)
     };
     let details =
@@ -324,7 +324,8 @@ fn changed_source(
     Ok(needs("source.put", name, details))
 }
 
-/// The operation, if an existing group changes, or a new one could cause existing snapshots to expire.
+/// Returns the operation to approve if an existing group changes, or if a new one could cause existing snapshots to
+/// expire.
 fn changed_group(view: &impl Queries, spec: &GroupSpec) -> Result<Option<Operation>> {
     let before = view.group(&spec.name)?.map(|group| group.spec);
     let mut is_sensitive = before.as_ref().is_some_and(|before| before != spec);
@@ -340,7 +341,7 @@ fn changed_group(view: &impl Queries, spec: &GroupSpec) -> Result<Option<Operati
     Ok(needs("group.put", &spec.name, details).filter(|_| is_sensitive))
 }
 
-/// The operation, if `after` could protect less than `before`.
+/// Returns the operation to approve if `after` could protect less than `before`.
 fn weaker(action: &str, name: &Name, before: Option<&Plan>, after: &Plan) -> Option<Operation> {
     if protects_as_much(after, before) {
         return None;
@@ -374,7 +375,7 @@ fn value(parameters: &impl Serialize) -> Result<Value> {
         .map_err(|error| Error::Internal(format!("cannot describe a request: {error}")))
 }
 
-/// RFC 3339; `None` for 0, which means no limit.
+/// Formats a time as RFC 3339. Returns `None` for 0, which means no limit.
 fn time(at: UnixMillis) -> Option<String> {
     let time = i64::try_from(at).ok();
     let time = time.and_then(|at| jiff::Timestamp::from_millisecond(at).ok());

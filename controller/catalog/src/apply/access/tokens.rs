@@ -1,4 +1,4 @@
-//! Join tokens go when their time is over, used or not: they hold keys of vaults, wrapped for whoever has the token.
+//! Removes expired join tokens, whether used or not. They contain vault keys that the token's holder can decrypt.
 
 use crate::{
     error::Result,
@@ -8,23 +8,27 @@ use crate::{
 };
 use holdfast_core::UnixMillis;
 
-/// They are looked through when an hour of catalog time begins.
+/// Tokens are scanned at the start of each hour of catalog time.
 const HOUR: u64 = 3600 * 1000;
-/// Most that one entry removes; the others follow an hour later.
+/// Maximum number of tokens that one entry removes. The rest are removed an hour later.
 const REMOVED_PER_ENTRY: usize = 4096;
 
-/// Removes those that ended, if an hour has begun since the last entry.
-pub(crate) fn remove_ended<R: Read>(txn: &mut Txn<'_, R>, before: UnixMillis, now: UnixMillis) -> Result<()> {
-    if before / HOUR == now / HOUR {
+/// Removes expired tokens if a new hour has begun since the previous entry.
+pub(crate) fn remove_ended<R: Read>(
+    txn: &mut Txn<'_, R>,
+    previous_time: UnixMillis,
+    now: UnixMillis,
+) -> Result<()> {
+    if previous_time / HOUR == now / HOUR {
         return Ok(());
     }
-    let mut ended = Vec::new();
+    let mut expired = Vec::new();
     txn.scan(&[keys::TOKEN], |key, value| {
         if decode::<Token>(value)?.expires_at <= now {
-            ended.push(key.to_vec());
+            expired.push(key.to_vec());
         }
-        Ok(ended.len() < REMOVED_PER_ENTRY)
+        Ok(expired.len() < REMOVED_PER_ENTRY)
     })?;
-    ended.into_iter().for_each(|key| txn.delete(key));
+    expired.into_iter().for_each(|key| txn.delete(key));
     Ok(())
 }

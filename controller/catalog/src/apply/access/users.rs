@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis};
 
-/// Most user records. They are read together.
+/// Maximum number of user records. All of them are read at once.
 const USERS_MAX: usize = 1000;
 
 pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &AccessChange) -> Outcome {
@@ -107,7 +107,8 @@ fn create<R: Read>(
     Ok(Reply::User(Box::new(user)))
 }
 
-/// At the limit, removes the oldest inactive user. A certificate without a record is invalid.
+/// Removes the oldest inactive user if the limit is reached. This is safe, because a certificate without a record is
+/// invalid.
 fn make_room<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     let users = cx.txn.users()?;
     if users.len() < USERS_MAX {

@@ -18,7 +18,7 @@ use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 /// A run without any snapshot is listed until this many newer runs exist.
 const EMPTY_RUNS_KEPT: usize = 50;
 
-/// A group that has no run in progress.
+/// Returns the group, and refuses if it has a run in progress.
 pub(super) fn find_idle_group<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<Group> {
     match cx.txn.group(name)? {
         None => refuse(
@@ -39,7 +39,7 @@ pub(super) fn find_idle_group<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> 
     }
 }
 
-/// Replies with the number of the new run.
+/// Starts a run, and replies with its number.
 pub(super) fn start<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
@@ -84,7 +84,8 @@ pub(super) fn start<R: Read>(
     Ok(Reply::Count(run.number))
 }
 
-/// The entry that creates the job also records it in the run, so a failover can neither lose nor repeat a member.
+/// Queues the backup of the member whose turn it is. The entry that creates the job also records it in the run, so a
+/// failover can neither lose nor repeat a member.
 pub(super) fn queue<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: &GroupRunRef,
@@ -92,8 +93,8 @@ pub(super) fn queue<R: Read>(
     job_id: JobId,
     agent: &Name,
 ) -> Outcome {
-    let (group, mut run, at) = find_turn(cx, id, source)?;
-    if run.members[at].job.is_some() {
+    let (group, mut run, index) = find_turn(cx, id, source)?;
+    if run.members[index].job.is_some() {
         return refuse(
             ErrorKind::Conflict,
             format!("the backup of {source} is already queued"),
@@ -104,7 +105,7 @@ pub(super) fn queue<R: Read>(
     };
     job.requested_by = group.label();
     cx.txn.put(keys::job(job.id), &*job)?;
-    run.members[at].job = Some(job.id);
+    run.members[index].job = Some(job.id);
     save(cx, &run)?;
     Ok(Reply::Job(job))
 }
@@ -115,8 +116,8 @@ pub(super) fn give_up<R: Read>(
     source: &SourceRef,
     reason: &str,
 ) -> Outcome {
-    let (group, mut run, at) = find_turn(cx, id, source)?;
-    let job = run.members[at]
+    let (group, mut run, index) = find_turn(cx, id, source)?;
+    let job = run.members[index]
         .job
         .map(|job| cx.txn.job(job))
         .transpose()?
@@ -125,8 +126,8 @@ pub(super) fn give_up<R: Read>(
         return refuse(ErrorKind::Conflict, format!("the backup of {source} is running"));
     }
     let reason = turns::shortened(reason);
-    run.members[at].error = Some(reason.clone());
-    // First, so that the cancellation of the job does not cancel the run.
+    run.members[index].error = Some(reason.clone());
+    // End the turn first, so that cancelling the job does not cancel the run.
     turns::end_turn(cx, group, run)?;
     if let Some(job) = job.filter(|job| !job.state.is_over()) {
         jobs::cancel(cx, job.id)?;
@@ -144,8 +145,8 @@ fn find_turn<R: Read>(
     source: &SourceRef,
 ) -> Outcome<(Group, GroupRun, usize)> {
     match turns::current(cx, &id.group)? {
-        Some((group, run, at)) if run.id() == *id && run.members[at].source == *source => {
-            Ok((group, run, at))
+        Some((group, run, index)) if run.id() == *id && run.members[index].source == *source => {
+            Ok((group, run, index))
         }
         _ => refuse(
             ErrorKind::Conflict,
@@ -157,7 +158,7 @@ fn find_turn<R: Read>(
     }
 }
 
-/// Replies with the number of runs. One entry deletes all their snapshots, or none.
+/// Expires runs, and replies with their number. One entry deletes all their snapshots, or none.
 pub(super) fn expire<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
@@ -177,7 +178,7 @@ pub(super) fn expire<R: Read>(
         return refuse(ErrorKind::Conflict, changed);
     }
     let had_good_run = cx.txn.good_group_run(name, None)?.is_some();
-    let mut going: Vec<Snapshot> = Vec::new();
+    let mut expiring: Vec<Snapshot> = Vec::new();
     for id in ids {
         let run = cx.txn.group_run(id)?;
         let Some(mut run) = run.filter(|run| run.group == *name && run.state != GroupRunState::Running)
@@ -186,15 +187,15 @@ pub(super) fn expire<R: Read>(
         };
         run.is_expired = true;
         save(cx, &run)?;
-        going.extend(cx.txn.inspect_group_run(run)?.snapshots);
+        expiring.extend(cx.txn.inspect_group_run(run)?.snapshots);
     }
     for (source, history) in histories {
-        let own = going.iter().filter(|snapshot| snapshot.source == *source);
-        let own: Vec<_> = own.map(|snapshot| snapshot.id).collect();
-        going.retain(|snapshot| snapshot.source != *source);
-        snapshots::delete_by_policy(cx, source, &own, history, undo_ms)?;
+        let of_source = expiring.iter().filter(|snapshot| snapshot.source == *source);
+        let of_source: Vec<_> = of_source.map(|snapshot| snapshot.id).collect();
+        expiring.retain(|snapshot| snapshot.source != *source);
+        snapshots::delete_by_policy(cx, source, &of_source, history, undo_ms)?;
     }
-    if !going.is_empty() {
+    if !expiring.is_empty() {
         return refuse(ErrorKind::Conflict, changed);
     }
     if had_good_run && cx.txn.good_group_run(name, None)?.is_none() {

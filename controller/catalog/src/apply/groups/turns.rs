@@ -9,7 +9,7 @@ use crate::{
 };
 use holdfast_core::{Name, SnapshotId};
 
-/// Longest error that is kept with a member, in characters. Its job has the full text.
+/// Maximum length of the error stored with a member, in characters. Its job has the full text.
 const ERROR_MAX: usize = 300;
 
 /// Records the outcome of a job that a run requested.
@@ -17,8 +17,8 @@ pub(crate) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
     let Some(name) = Group::name_in(&job.requested_by) else {
         return Ok(());
     };
-    let turn = current(cx, &name)?.filter(|(_, run, at)| run.members[*at].job == Some(job.id));
-    let Some((group, mut run, at)) = turn else {
+    let turn = current(cx, &name)?.filter(|(_, run, index)| run.members[*index].job == Some(job.id));
+    let Some((group, mut run, index)) = turn else {
         return Ok(());
     };
     let snapshot = outcome
@@ -31,11 +31,11 @@ pub(crate) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
             run.started_at = snapshot.started_at;
         }
         run.finished_at = snapshot.finished_at;
-        run.members[at].snapshot = Some(snapshot.id);
+        run.members[index].snapshot = Some(snapshot.id);
         cx.txn.put(keys::group_snapshot(snapshot.id), &run.id())?;
     }
     if outcome.state != JobState::Succeeded || snapshot.is_none() {
-        run.members[at].error = Some(match outcome.error.as_str() {
+        run.members[index].error = Some(match outcome.error.as_str() {
             "" => "the backup did not succeed".into(),
             error => shortened(error),
         });
@@ -75,8 +75,8 @@ pub(super) fn current<R: Read>(
     };
     let run = group.active_run.as_ref().map(|id| cx.txn.group_run(id));
     Ok(run.transpose()?.flatten().and_then(|run| {
-        let at = run.members.iter().position(|member| !member.has_ended())?;
-        Some((group, run, at))
+        let index = run.members.iter().position(|member| !member.has_ended())?;
+        Some((group, run, index))
     }))
 }
 

@@ -1,4 +1,4 @@
-//! What may be asked for of whole PostgreSQL backups.
+//! Validates requests to restore a physical PostgreSQL backup.
 
 use crate::{
     apply::{Context, Outcome, refuse},
@@ -8,25 +8,26 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
 
-/// Longest text in what a recovery aims at, in bytes: names of restore points have 63.
+/// Maximum length of each string in a recovery target, in bytes. Restore point names have at most 63.
 const TARGET_TEXT_MAX: usize = 128;
-/// Most tablespaces that are sent elsewhere: more than anybody has.
+/// Maximum number of relocated tablespaces; far more than any real cluster has.
 const TABLESPACES_MAX: usize = 1000;
-/// Longest directory, or tablespace with its directory, in bytes: PATH_MAX, twice where a tablespace is named by its place.
+/// Maximum length of a directory path, in bytes. A tablespace mapping may be twice as long, because it can identify the
+/// tablespace by its old path.
 const PATH_MAX: usize = 4096;
 
-/// Refuses what no agent could restore.
+/// Refuses a request that no agent could execute.
 pub(super) fn check<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source_name: &SourceRef,
     spec: &ClusterRestoreSpec,
 ) -> Outcome<()> {
     check_backup(cx, source_name, spec.snapshot, spec.recovery.as_ref())?;
-    let is_long = spec.tablespaces.len() > TABLESPACES_MAX
+    let is_too_large = spec.tablespaces.len() > TABLESPACES_MAX
         || spec.tablespaces.iter().any(|text| text.len() > 2 * PATH_MAX)
         || spec.target.len() > PATH_MAX
         || spec.action.len() > TARGET_TEXT_MAX;
-    if is_long {
+    if is_too_large {
         return refuse(
             ErrorKind::TooLarge,
             format!(
@@ -38,7 +39,7 @@ pub(super) fn check<R: Read>(
     Ok(())
 }
 
-/// Refuses snapshots that cannot be restored.
+/// Refuses a snapshot that is not visible or belongs to another source.
 pub(super) fn check_visible<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source_name: &SourceRef,
@@ -57,7 +58,7 @@ pub(super) fn check_visible<R: Read>(
     Ok(())
 }
 
-/// Refuses snapshots that are no cluster's, and aims beyond their bounds.
+/// Refuses a snapshot that is not a PostgreSQL backup, and a recovery target that is too long.
 pub(super) fn check_backup<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source_name: &SourceRef,

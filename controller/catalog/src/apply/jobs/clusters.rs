@@ -1,7 +1,9 @@
-//! PostgreSQL clusters behind sources: one physical backup at a time of each, and never two clusters in one source.
+//! Binds sources to PostgreSQL clusters. Each cluster has one physical backup at a time, and each source only one
+//! cluster.
 //!
-//! A cluster may be several sources, or one that several servers stand for. Each backup takes I/O of the same servers and a
-//! replication slot, so a second one waits. What binds is the system identifier, which the agent asks the server for.
+//! Several sources may refer to one cluster, and one source may be served by several servers. Every backup uses the I/O
+//! capacity of the same servers and a replication slot, so a second backup has to wait. A cluster is identified by its
+//! system identifier, which the agent reads from the server.
 
 use crate::{
     apply::{Context, Outcome, refuse},
@@ -13,9 +15,9 @@ use crate::{
 use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, JobId, SourceRef};
 
-/// The cluster that a source is known to be of.
+/// Returns the system identifier of the source's cluster, if it is known.
 pub(crate) fn of(source: &Source) -> Option<u64> {
-    // Before a journal's first page its cluster is only a try.
+    // A journal's system identifier is provisional until the journal has a page.
     let journal = source
         .journal
         .as_ref()
@@ -23,7 +25,7 @@ pub(crate) fn of(source: &Source) -> Option<u64> {
     source.system_id.or(journal.map(|journal| journal.system_id))
 }
 
-/// Refused while another job backs the cluster up.
+/// Refuses if another job is backing up the cluster.
 pub(super) fn check_free<R: Read>(cx: &Context<'_, '_, R>, system_id: u64, job: JobId) -> Outcome<()> {
     if let Some(other) = cx.txn.cluster_job(system_id)?
         && other != job
@@ -42,8 +44,8 @@ pub(super) fn check_free<R: Read>(cx: &Context<'_, '_, R>, system_id: u64, job: 
     Ok(())
 }
 
-/// Gives the cluster to a job that runs, and notes whose source it is. Refused for another cluster than before, unless nothing
-/// is kept of that one.
+/// Reserves the cluster for a running job, and records it as the source's cluster. Refuses a different cluster than
+/// before, unless no data of the previous one is stored.
 pub(crate) fn bind<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &mut Source,
@@ -57,14 +59,15 @@ pub(crate) fn bind<R: Read>(
     Ok(())
 }
 
-/// Refuses another cluster than the source's, unless nothing was kept of that one since the journal was last reset.
+/// Refuses a cluster other than the source's, unless no data of the source's cluster was stored since the last journal
+/// reset.
 pub(crate) fn check_same<R: Read>(
     cx: &Context<'_, '_, R>,
     source: &Source,
     system_id: u64,
     kind: ErrorKind,
 ) -> Outcome<()> {
-    let Some(before) = of(source).filter(|before| *before != system_id) else {
+    let Some(previous_id) = of(source).filter(|previous_id| *previous_id != system_id) else {
         return Ok(());
     };
     let name = &source.source;
@@ -78,13 +81,13 @@ pub(crate) fn check_same<R: Read>(
     refuse(
         kind,
         format!(
-            "source {name} belongs to PostgreSQL cluster {before}, but the server now runs cluster {system_id}; {}",
+            "source {name} belongs to PostgreSQL cluster {previous_id}, but the server now runs cluster {system_id}; {}",
             remedy(name)
         ),
     )
 }
 
-/// What helps when a server is of another cluster than its source.
+/// Returns the advice for a server that runs a different cluster than its source.
 pub(crate) fn remedy(source: &SourceRef) -> String {
     format!(
         "a second cluster needs its own source; if it replaces the first, run `holdfastctl journal reset {source}`"

@@ -1,4 +1,4 @@
-//! What is remembered of test restores.
+//! Records the results of test restores.
 
 use crate::{
     apply::{Context, Outcome},
@@ -8,7 +8,7 @@ use crate::{
     query::Queries,
 };
 
-/// Notes a verdict with the snapshot and its source, as far as they are still there.
+/// Stores the verdict of a test restore in the records of its snapshot and source, if they still exist.
 pub(super) fn remember<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome: &JobOutcome) -> Outcome<()> {
     let (JobWork::TestRestore(spec), Some(report)) = (&job.work, &outcome.test) else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Archived WAL that no policy wants any more: files go by their names, then pages of which nothing is left.
+//! Deletes archived WAL that no policy retains. Files are removed by name first, and then the pages that have no files
+//! left.
 
 use super::streams::Contents;
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
 use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, StreamRange, VaultId};
 
-/// Takes files out of a source's journal.
+/// Removes files from a source's journal.
 pub(crate) fn files<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
@@ -24,7 +25,7 @@ pub(crate) fn files<R: Read>(
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
-    // A backup that runs needs what was archived since it began.
+    // A running backup needs everything that was archived since it began.
     if source.open_session.is_some() || cx.txn.history_hash(name)? != *history {
         return refuse(
             ErrorKind::Conflict,
@@ -63,7 +64,8 @@ pub(crate) fn files<R: Read>(
     Ok(Reply::Count(count))
 }
 
-/// Forgets pages. Their names stay noted until their root objects are gone: what is only in the store would count as unknown.
+/// Removes page records. A tombstone remains until the root object is deleted, because the root would otherwise count
+/// as unknown to the catalog.
 pub(crate) fn pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[SnapshotId]) -> Outcome {
     gc::check(cx, fence, ids.len())?;
     let mut count = 0;
@@ -80,6 +82,7 @@ pub(crate) fn pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[Sna
     Ok(Reply::Count(count))
 }
 
+/// Removes the tombstones of root objects that have been deleted from the store.
 pub(crate) fn roots_removed<R: Read>(
     cx: &mut Context<'_, '_, R>,
     roots: &[(VaultId, SnapshotId)],

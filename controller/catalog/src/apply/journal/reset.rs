@@ -1,4 +1,5 @@
-//! A journal begins anew: the old one is closed with all its files, and the source may be bound to another cluster.
+//! Resets a journal. The old generation is closed with all its files, and the source may then be bound to another
+//! cluster.
 
 use crate::{
     apply::{Context, Outcome, refuse, sessions},
@@ -50,7 +51,7 @@ pub(crate) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
     Ok(Reply::Count(next.0))
 }
 
-/// Begins that generation, unless the source has reached it. The caller writes the source.
+/// Advances the source to `generation`, unless it has already reached it. The caller must store the source.
 pub(crate) fn advance<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &mut Source,
@@ -71,9 +72,9 @@ pub(crate) fn advance<R: Read>(
                 sessions::end(cx, session, SessionState::Closed, "the journal was reset")?;
             }
         }
-        // Spools go on into the new journal.
+        // Spool records carry over to the new journal.
         new.tails = std::mem::take(&mut journal.tails);
-        // The tail of a streamed source is retained as long as this record.
+        // The stream tail of a streamed source is retained for as long as this record exists.
         if journal.files > 0 || source.streaming().is_some() {
             let key = keys::journal_closed(&source.source, journal.generation());
             cx.txn.put(

@@ -1,4 +1,4 @@
-//! Tails of journals: which agents may hold WAL in their spools that the journal does not hold yet.
+//! Maintains spool records, which list the agents whose spools may hold WAL that is not yet in the journal.
 
 use crate::{
     apply::{Context, Outcome, jobs::clusters, refuse, sessions},
@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, limits};
 
-/// Whose spool.
+/// Identifies an agent's spool. The agent generates a new `mark` each time it opens the spool.
 pub(crate) struct Mark<'a> {
     pub agent: &'a Name,
     pub incarnation: u32,
@@ -18,12 +18,12 @@ pub(crate) struct Mark<'a> {
 }
 
 impl Mark<'_> {
-    fn is_of(&self, tail: &Tail) -> bool {
-        tail.agent == *self.agent && tail.incarnation == self.incarnation
+    fn is_of(&self, spool: &Tail) -> bool {
+        spool.agent == *self.agent && spool.incarnation == self.incarnation
     }
 }
 
-/// From now on nobody may be told that the journal is complete without asking that agent.
+/// Adds a spool record. From now on, the journal cannot be reported as complete without asking that agent.
 pub(crate) fn open<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
@@ -46,21 +46,23 @@ pub(crate) fn open<R: Read>(
     }
     clusters::check_same(cx, &source, system_id, ErrorKind::Conflict)?;
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
-    // An agent marks another cluster only with an empty spool; others may have WAL of the first one.
-    let may_rebind = journal.tails.iter().all(|tail| mark.is_of(tail));
+    // An agent registers a different PostgreSQL cluster only if its spool is empty. Other agents may still have WAL of
+    // the previous cluster.
+    let may_rebind = journal.tails.iter().all(|spool| mark.is_of(spool));
     super::bind(&mut journal, name, system_id, may_rebind)?;
-    // Agents say it again whenever they connect.
+    // Agents repeat the registration on every connection.
     if journal
         .tails
         .iter()
-        .any(|tail| mark.is_of(tail) && tail.mark == mark.mark)
+        .any(|spool| mark.is_of(spool) && spool.mark == mark.mark)
     {
         return Ok(Reply::Done);
     }
-    // Who shows an old mark under a new incarnation has the disk of that host.
+    // An agent that presents an old mark under a new incarnation has the old host's disk, so that record is replaced
+    // too.
     journal
         .tails
-        .retain(|tail| !mark.is_of(tail) && (tail.agent != *mark.agent || tail.mark != mark.mark));
+        .retain(|spool| !mark.is_of(spool) && (spool.agent != *mark.agent || spool.mark != mark.mark));
     if journal.tails.len() >= limits::JOURNAL_TAILS_MAX {
         return refuse(
             ErrorKind::TooLarge,
@@ -81,8 +83,9 @@ pub(crate) fn open<R: Read>(
     Ok(Reply::Done)
 }
 
-/// That very mark is taken back; a later one of the same agent stays, however late this comes. Who shows the mark has the spool's
-/// disk, also when its host was joined anew.
+/// Removes the spool record with exactly this mark. A newer record of the same agent is kept, however late this command
+/// arrives. The incarnation need not match: an agent that presents the mark has the spool's disk, even if its host has
+/// rejoined.
 pub(crate) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, mark: Mark<'_>) -> Outcome {
     check_agent(cx, &mark)?;
     let Some(mut source) = cx.txn.source(name)? else {
@@ -92,7 +95,7 @@ pub(crate) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, mark
         let before = journal.tails.len();
         journal
             .tails
-            .retain(|tail| tail.agent != *mark.agent || tail.mark != mark.mark);
+            .retain(|spool| spool.agent != *mark.agent || spool.mark != mark.mark);
         if journal.tails.len() < before {
             cx.txn.put(keys::source(name), &source)?;
         }
@@ -100,7 +103,8 @@ pub(crate) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, mark
     Ok(Reply::Done)
 }
 
-/// Nobody waits for these spools any more. Should an agent have one after all, it says so when it connects.
+/// Removes the records of lost spools, so that nothing waits for them. An agent that still has such a spool registers
+/// it again when it connects.
 pub(crate) fn give_up<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
@@ -110,7 +114,7 @@ pub(crate) fn give_up<R: Read>(
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
-    let is_lost = |tail: &Tail| tail.agent == *agent && marks.contains(&tail.mark);
+    let is_lost = |spool: &Tail| spool.agent == *agent && marks.contains(&spool.mark);
     let journal = source.journal.as_mut();
     let Some(journal) = journal.filter(|journal| journal.tails.iter().any(is_lost)) else {
         return refuse(
@@ -118,7 +122,7 @@ pub(crate) fn give_up<R: Read>(
             format!("agent {agent} has no spool with pending WAL of {name}: there is nothing to give up"),
         );
     };
-    journal.tails.retain(|tail| !is_lost(tail));
+    journal.tails.retain(|spool| !is_lost(spool));
     cx.txn.put(keys::source(name), &source)?;
     Ok(Reply::Done)
 }

@@ -1,4 +1,4 @@
-//! The rules of level 2 for journals that contain streams. At level 1, none of them has an effect.
+//! Rules for journals that contain streams. They apply from cluster level 2 and have no effect at level 1.
 
 use crate::{
     apply::{Context, Outcome, refuse, sessions, snapshots},
@@ -11,12 +11,12 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SessionId, StreamRange, is_range_entry, limits};
 
-/// Which files a journal holds, and so how its range entries are recorded.
+/// The kinds of files that a journal holds, which determine how its range entries are recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Contents {
     /// Level 1: every name is a WAL file.
     Wal,
-    /// WAL files and range entries. Only the WAL files show how far archiving has come.
+    /// WAL files and range entries. Only the WAL files indicate the progress of archiving.
     WalAndRanges,
     /// Only range entries.
     Ranges,
@@ -33,7 +33,8 @@ impl Contents {
         })
     }
 
-    /// Whether a name denotes a range entry. Two contents of one entry differ only in their record times, which is no conflict.
+    /// Whether a name denotes a range entry. Two versions of one entry differ only in their record times, so they do
+    /// not conflict.
     pub fn is_range(self, name: &str) -> bool {
         self != Self::Wal && is_range_entry(name)
     }
@@ -56,7 +57,7 @@ impl Contents {
     }
 }
 
-/// Whether a source has a journal of streams alone.
+/// Whether a source has a journal that contains only streams.
 pub(crate) fn has_stream_journal<R: Read>(cx: &Context<'_, '_, R>, source: &Source) -> Outcome<bool> {
     Ok(source.has_stream_journal() && Contents::of(cx, source)? == Contents::Ranges)
 }
@@ -68,7 +69,7 @@ pub(crate) fn check_change<R: Read>(
     spec: Option<&SourceSpec>,
 ) -> Outcome<()> {
     let name = &source.source;
-    let why = if has_stream_journal(cx, source)? {
+    let obstacle = if has_stream_journal(cx, source)? {
         let is_same = spec.map(|spec| &spec.kind) == source.spec.as_ref().map(|spec| &spec.kind);
         (!is_same).then_some("has a journal")
     } else {
@@ -81,14 +82,14 @@ pub(crate) fn check_change<R: Read>(
             || !cx.txn.snapshots_of(name, None, 1)?.items.is_empty())
     };
     let is_journal_only = spec.is_some_and(|spec| spec.journal == Some(JournalMode::Only));
-    let why = match why {
+    let obstacle = match obstacle {
         None if is_journal_only && has_backups()? => Some("has backups or belongs to a group"),
-        why => why,
+        obstacle => obstacle,
     };
-    match why {
-        Some(why) => refuse(
+    match obstacle {
+        Some(obstacle) => refuse(
             ErrorKind::Conflict,
-            format!("source {name} {why}, so its kind cannot change; use another name"),
+            format!("source {name} {obstacle}, so its kind cannot change; use another name"),
         ),
         None => Ok(()),
     }
@@ -96,18 +97,19 @@ pub(crate) fn check_change<R: Read>(
 
 /// Refuses the backup of a source that takes no snapshots.
 pub(crate) fn check_backup(source: &Source) -> Outcome<()> {
-    let why = if source.is_deleted() {
+    let reason = if source.is_deleted() {
         "was deleted; apply it again to undo that"
     } else if source.is_journal_only() {
         "is recorded continuously and has no snapshots, so it needs no backup"
     } else {
         return Ok(());
     };
-    refuse(ErrorKind::Invalid, format!("source {} {why}", source.source))
+    refuse(ErrorKind::Invalid, format!("source {} {reason}", source.source))
 }
 
-/// Deletes a source that has streams and no snapshots. It stops being followed at once; its record goes with a later
-/// deletion, after retention and garbage collection have removed its pages. Returns `None` if the record can go now.
+/// Deletes a source that has streams and no snapshots. Agents stop following it at once. Its record is removed by a
+/// later deletion, after retention and garbage collection have removed its pages. Returns `None` if the record can be
+/// removed now.
 pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<Option<Reply>> {
     let name = &source.source;
     if cx.proposal.actor == Actor::System && !source.is_deleted() {
@@ -132,7 +134,7 @@ pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> O
         return Ok(None);
     };
     let undo_ms = u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX);
-    // Without a page, the controllers' tail may still hold data.
+    // Even without a page, the stream tail may still hold data.
     let deleted = *journal.deleted.get_or_insert(now);
     if now.since(deleted) >= undo_ms && journal.files == 0 && !cx.txn.has_pages(name)? {
         return Ok(None);

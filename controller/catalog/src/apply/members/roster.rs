@@ -1,4 +1,4 @@
-//! Cluster membership, tenures, and the bookkeeping of which members hold all data.
+//! Applies changes to the roster: cluster membership, leader tenures, and which members hold all data.
 
 use super::sites;
 use crate::{
@@ -14,11 +14,12 @@ use crate::{
 use holdfast_core::{ErrorKind, Name};
 use holdfast_repo::Root;
 
-/// Most members: all voters, and replacements for the two that may fail.
+/// Maximum number of members: all voters, and replacements for the two that may fail.
 const MEMBERS_MAX: usize = VOTERS_MAX + 2;
-/// Most applicants, and most retired keys; the oldest are dropped.
+/// Maximum number of applicants, and of retired keys. The oldest are dropped.
 const REMEMBERED_MAX: usize = 16;
-/// How long leadership stays outside the preferred site after a transfer: time to stop the previous leader.
+/// How long leadership stays outside the preferred site after a transfer, so that the operator can stop the previous
+/// leader.
 const TRANSFER_HOLD_MS: u64 = 10 * 60 * 1000;
 
 /// Refuses the proposal of a deposed leader.
@@ -32,7 +33,8 @@ pub(crate) fn check_tenure(txn: &impl Read, proposal: &Proposal) -> Result<Optio
     Ok(is_stale.then(|| Refusal::new(ErrorKind::Unavailable, "the leader has changed; try again")))
 }
 
-/// Runs after every accepted command: records who lacks its objects, or refuses it if too few members have them.
+/// Records which members lack a command's new objects, or refuses the command if too few members hold them. Runs after
+/// every accepted command.
 pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     let Some(mut roster) = cx.txn.roster()? else {
         return Ok(());
@@ -114,6 +116,7 @@ pub(crate) fn enrol<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, peer: &Pe
     Ok(cx.txn.put(vec![keys::APPLICANTS], &applicants)?)
 }
 
+/// Appends an item, and drops the oldest ones beyond `LIST_LEN_MAX`.
 pub(super) fn remember<T>(list: &mut Vec<T>, item: T) {
     list.push(item);
     list.drain(..list.len().saturating_sub(REMEMBERED_MAX));
@@ -228,7 +231,7 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
     Ok(())
 }
 
-/// Clients try addresses in order, so this spares them the relay.
+/// Moves the active member's address to the front. Clients try addresses in order, so they then need no relay.
 fn announce_active_first<R: Read>(cx: &mut Context<'_, '_, R>, roster: &Roster) -> Outcome<()> {
     if let (Some(mut meta), Some(active)) = (cx.txn.meta()?, roster.member(roster.active)) {
         meta.addresses
@@ -238,7 +241,7 @@ fn announce_active_first<R: Read>(cx: &mut Context<'_, '_, R>, roster: &Roster) 
     Ok(())
 }
 
-/// Any member except the active one, which always stays in sync.
+/// Returns a member other than the active one. The active member is always in sync.
 fn follower(roster: &mut Roster, id: u64) -> Outcome<&mut Member> {
     match roster.members.iter_mut().find(|member| member.peer.id == id) {
         Some(member) if id != roster.active => Ok(member),
@@ -323,7 +326,7 @@ fn set_addresses<R: Read>(
     announce_active_first(cx, roster)
 }
 
-/// The member to remove, or why it must stay.
+/// Returns the peer to remove, or the reason why it cannot be removed.
 pub fn check_removal<'r>(
     roster: &'r Roster,
     name: &Name,
@@ -349,7 +352,7 @@ pub fn check_removal<'r>(
     Err(Refusal::new(ErrorKind::Conflict, text))
 }
 
-/// Action and object for the audit log.
+/// Returns the action and object for the audit log.
 pub(crate) fn describe(change: &RosterChange) -> (&'static str, String) {
     match change {
         RosterChange::Form { name, .. } => ("cluster.form", name.to_string()),

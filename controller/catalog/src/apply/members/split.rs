@@ -1,4 +1,4 @@
-//! Forced failover, and the resolution of the members that it removed.
+//! Applies a forced failover, and resolves the members that it removed: each is either imported or declared lost.
 
 use super::roster::remember;
 use crate::{
@@ -69,7 +69,8 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
     }
     (roster.preferred_site, roster.required_copies) = (survivor.site.clone(), None);
     (roster.active, roster.tenure, roster.changed_at) = (id, cx.index, cx.index);
-    // Its store is now the reference. What it lacks is recorded as damaged before it serves.
+    // The survivor's store is now authoritative. Objects that it lacks are recorded as damaged before it serves
+    // clients.
     roster.members = vec![Member {
         is_voter: true,
         filled: cx.index,

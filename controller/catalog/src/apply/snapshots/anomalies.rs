@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::{SourceRef, UnixMillis, limits};
 use holdfast_policy::{Anomaly, Assessment, Backup, DataKind, History, Measures, Unit};
 
-/// Most incidents of a source. Each retains one snapshot.
+/// Maximum number of incidents per source. Each retains one snapshot.
 const INCIDENTS_MAX: usize = 8;
 
 /// Marks a new snapshot if it is suspect. It must not be stored yet, or be stored without statistics.
@@ -25,7 +25,7 @@ pub(super) fn assess<R: Read>(
     };
     let name = &source.source;
     let plan = cx.txn.source_plan(name)?;
-    // An earlier version recorded lost files in the plan.
+    // An earlier version recorded the loss of files in the `SourcePlan`.
     let lost_since = plan.as_ref().and_then(|plan| plan.lost_since);
     let good_until = plan
         .as_ref()

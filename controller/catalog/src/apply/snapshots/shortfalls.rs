@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::{SourceRef, limits};
 use holdfast_policy::lost_most;
 
-/// Changes the record of a source. An empty record is not stored.
+/// Modifies the `Shortfall` record of a source. An empty record is not stored.
 pub(crate) fn update<R: Read, T>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
@@ -31,6 +31,7 @@ pub(crate) fn update<R: Read, T>(
     Ok(result)
 }
 
+/// Records a deadline that only a newer restorable snapshot can lift.
 pub(crate) fn fix_deadline<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,

@@ -1,4 +1,4 @@
-//! Damaged packs and roots: noted once, until they are whole again or deleted.
+//! Records damaged packs and roots. Each is recorded once, and stays recorded until it is repaired or deleted.
 
 use crate::{
     apply::{Context, Outcome, refuse},
@@ -10,19 +10,20 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, VaultId, limits};
 
+/// Records the `damaged` packs, and clears the damage records of the `intact` ones.
 pub(crate) fn note<R: Read>(
     cx: &mut Context<'_, '_, R>,
     damaged: &[PackId],
-    whole: &[PackId],
+    intact: &[PackId],
 ) -> Outcome<()> {
-    if damaged.len() + whole.len() > limits::LIST_PAGE {
+    if damaged.len() + intact.len() > limits::LIST_PAGE {
         return refuse(
             ErrorKind::TooLarge,
             format!("at most {} packs can be reported at once", limits::LIST_PAGE),
         );
     }
     for id in damaged {
-        // Deleted meanwhile, or noted before: who checked a commit since then did not rely on it.
+        // Skip packs that were deleted or are already recorded. No commit that was checked since then relies on them.
         let Some(pack) = cx.txn.pack(*id)? else { continue };
         if cx.txn.pack_damage(pack.vault, *id)?.is_some() {
             continue;
@@ -33,13 +34,13 @@ pub(crate) fn note<R: Read>(
             noted_at: cx.now,
         };
         cx.txn.put(keys::pack_damage(pack.vault, *id), &damage)?;
-        let used = VaultUse {
+        let usage = VaultUse {
             last_loss_index: cx.index,
             ..cx.txn.vault_use(pack.vault)?
         };
-        cx.txn.put(keys::vault_use(pack.vault), &used)?;
+        cx.txn.put(keys::vault_use(pack.vault), &usage)?;
     }
-    for id in whole {
+    for id in intact {
         if let Some(pack) = cx.txn.pack(*id)? {
             cx.txn.delete(keys::pack_damage(pack.vault, *id));
         }
@@ -47,6 +48,7 @@ pub(crate) fn note<R: Read>(
     Ok(())
 }
 
+/// Records the `damaged` roots, and clears the damage records of the `intact` ones.
 pub(crate) fn note_roots<R: Read>(
     cx: &mut Context<'_, '_, R>,
     damaged: &[SnapshotId],
@@ -73,7 +75,7 @@ pub(crate) fn note_roots<R: Read>(
     Ok(Reply::Done)
 }
 
-/// The source of a snapshot or page, and the record for damage to its root. None if it was removed meanwhile.
+/// Returns the source of a snapshot or page and a damage record for its root, or `None` if it has been removed.
 fn root_record<R: Read>(cx: &Context<'_, '_, R>, id: SnapshotId) -> Outcome<Option<(SourceRef, RootDamage)>> {
     let (source, vault, is_page) = match (cx.txn.snapshot(id)?, cx.txn.journal_page(id)?) {
         (Some(snapshot), _) => (snapshot.source, snapshot.vault, false),

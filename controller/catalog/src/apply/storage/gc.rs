@@ -1,4 +1,7 @@
-//! Garbage collection, while nothing writes or beside backups: begin, forget, rewrite, condemn, delete, end.
+//! The catalog commands of garbage collection: begin, forget snapshots, register rewritten packs, condemn, delete and
+//! end.
+//!
+//! A collection runs either exclusively or concurrently with backups (`GcRun::is_beside`).
 
 use crate::{
     apply::{Context, Outcome, Stop, refuse, sessions, snapshots},
@@ -11,7 +14,7 @@ use crate::{
 use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, count_of};
 use std::collections::BTreeSet;
 
-/// Most packs or snapshots of one command: bounds the entry and the batch that it becomes.
+/// Maximum number of packs or snapshots in one command. This bounds the log entry and the resulting database batch.
 pub const GC_BATCH: usize = 1024;
 
 fn check_none_runs<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
@@ -27,23 +30,25 @@ fn check_none_runs<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
     }
 }
 
+/// Begins a collection that runs concurrently with backups.
 pub(crate) fn begin_beside<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     check_none_runs(cx)?;
     put_run(cx, true)
 }
 
-fn put_run<R: Read>(cx: &mut Context<'_, '_, R>, is_beside: bool) -> Outcome {
+fn put_run<R: Read>(cx: &mut Context<'_, '_, R>, is_concurrent: bool) -> Outcome {
     cx.txn.put(
         vec![keys::GC],
         &GcRun {
             fence: cx.index,
             started_at: cx.now,
-            is_beside,
+            is_beside: is_concurrent,
         },
     )?;
     Ok(Reply::Gc { fence: cx.index })
 }
 
+/// Begins an exclusive collection. Refused while a backup is running; journal sessions are closed.
 pub(crate) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     check_none_runs(cx)?;
     let (journals, open): (Vec<_>, Vec<_>) = cx
@@ -61,7 +66,7 @@ pub(crate) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             ),
         );
     }
-    // What they sent and is in no page yet they send again: agents hold files until they are kept.
+    // Agents keep files until they are in a page, so they resend whatever these sessions had not yet committed.
     for session in journals {
         sessions::end(cx, session, SessionState::Closed, "a garbage collection began")?;
     }
@@ -80,6 +85,7 @@ pub(crate) fn end<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64) -> Outcome {
     Ok(Reply::Done)
 }
 
+/// Removes the records of deleted snapshots whose undo period has ended or is ignored.
 pub(crate) fn forget<R: Read>(
     cx: &mut Context<'_, '_, R>,
     fence: u64,
@@ -93,7 +99,7 @@ pub(crate) fn forget<R: Read>(
     let open = cx.txn.open_sessions()?;
     let pinned: BTreeSet<SnapshotId> = open.into_iter().filter_map(|session| session.parent).collect();
     for id in ids {
-        // Gone already: this entry is a retry.
+        // Already forgotten, so this entry is a retry.
         let Some(snapshot) = cx.txn.snapshot(*id)? else {
             continue;
         };
@@ -117,7 +123,8 @@ pub(crate) fn forget<R: Read>(
         crate::apply::groups::turns::note_forgotten(cx, *id)?;
         cx.txn.delete(keys::root_damage(&snapshot.source, *id));
         super::replicas::note_forgotten(cx, *id)?;
-        // Until its root object is gone, which would count as one that only the store knows.
+        // Keep a tombstone until the root object is deleted. Otherwise it would count as a root that is unknown to the
+        // catalog.
         cx.txn
             .put(keys::root_gone(snapshot.vault, *id), &(snapshot.vault, *id))?;
         cx.txn
@@ -136,7 +143,7 @@ pub(crate) fn register<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: 
     add_all(cx, packs)
 }
 
-/// Adds packs that no session brought, each with an outcome of its own.
+/// Registers packs that do not belong to a session, and returns a separate outcome for each.
 pub(super) fn add_all<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
     let mut outcomes = Vec::with_capacity(packs.len());
     for (ordinal, new) in (0..).zip(packs) {
@@ -155,23 +162,25 @@ pub(super) fn add_all<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPa
     Ok(Reply::Packs(outcomes))
 }
 
-/// Nothing that is checked from now on relies on these packs, and what was checked before is refused.
+/// Marks packs for deletion. Later commit checks do not rely on them, and commits that were checked earlier are
+/// refused.
 pub(crate) fn condemn<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
     check(cx, fence, packs.len())?;
     let mut count = 0;
     for id in packs {
         let Some(pack) = cx.txn.pack(*id)? else { continue };
         cx.txn.put(keys::pack_condemned(*id), id)?;
-        let used = VaultUse {
+        let usage = VaultUse {
             last_loss_index: cx.index,
             ..cx.txn.vault_use(pack.vault)?
         };
-        cx.txn.put(keys::vault_use(pack.vault), &used)?;
+        cx.txn.put(keys::vault_use(pack.vault), &usage)?;
         count += 1;
     }
     Ok(Reply::Count(count))
 }
 
+/// Removes the deletion mark from packs that turned out to be reachable.
 pub(crate) fn spare<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
     check(cx, fence, packs.len())?;
     for id in packs {
@@ -182,42 +191,47 @@ pub(crate) fn spare<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[P
 
 pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
     check(cx, fence, packs.len())?;
-    let is_beside = cx.txn.gc_run()?.is_some_and(|run| run.is_beside);
+    let is_concurrent = cx.txn.gc_run()?.is_some_and(|run| run.is_beside);
     let mut count = 0;
     for id in packs {
-        // Its content was sent again meanwhile, which took it off.
-        if is_beside && !cx.txn.is_condemned(*id)? {
+        // The pack was uploaded again in the meantime, which removed its deletion mark.
+        if is_concurrent && !cx.txn.is_condemned(*id)? {
             continue;
         }
         cx.txn.delete(keys::pack_condemned(*id));
-        let Some(place) = cx.txn.record::<PackPlace>(&keys::pack_place(*id))? else {
+        let Some(location) = cx.txn.record::<PackPlace>(&keys::pack_place(*id))? else {
             continue;
         };
         let Some(pack) = cx.txn.pack(*id)? else { continue };
-        cx.txn.delete(keys::pack(place.vault, place.index, place.ordinal));
+        cx.txn
+            .delete(keys::pack(location.vault, location.index, location.ordinal));
         cx.txn.delete(keys::pack_place(*id));
         let was_damaged = cx.txn.pack_damage(pack.vault, *id)?.is_some();
         cx.txn.delete(keys::pack_damage(pack.vault, *id));
         cx.txn.put(keys::pack_deleted(*id), &cx.index)?;
-        let used = cx.txn.vault_use(pack.vault)?;
-        let left = VaultUse {
-            packs: used.packs.saturating_sub(1),
-            bytes: used.bytes.saturating_sub(pack.len),
-            // Whoever was checked since it was condemned does not rely on it.
-            last_loss_index: if is_beside { used.last_loss_index } else { cx.index },
+        let usage = cx.txn.vault_use(pack.vault)?;
+        let remaining = VaultUse {
+            packs: usage.packs.saturating_sub(1),
+            bytes: usage.bytes.saturating_sub(pack.len),
+            // In a concurrent collection the pack was condemned first, and no commit checked since then relies on it.
+            last_loss_index: if is_concurrent {
+                usage.last_loss_index
+            } else {
+                cx.index
+            },
             last_repair_index: if was_damaged {
                 cx.index
             } else {
-                used.last_repair_index
+                usage.last_repair_index
             },
         };
-        cx.txn.put(keys::vault_use(pack.vault), &left)?;
+        cx.txn.put(keys::vault_use(pack.vault), &remaining)?;
         count += 1;
     }
     Ok(Reply::Count(count))
 }
 
-/// Bounds an entry.
+/// Refuses a command with more than `GC_BATCH` items.
 pub(crate) fn check_batch(items: usize) -> Outcome<()> {
     if items > GC_BATCH {
         return refuse(
@@ -228,6 +242,7 @@ pub(crate) fn check_batch(items: usize) -> Outcome<()> {
     Ok(())
 }
 
+/// Checks the batch size, and that `fence` identifies the running collection.
 pub(crate) fn check<R: Read>(cx: &Context<'_, '_, R>, fence: u64, items: usize) -> Outcome<()> {
     check_batch(items)?;
     match cx.txn.gc_run()? {

@@ -1,4 +1,5 @@
-//! Packs and snapshots that a store has and this catalog did not know: it was restored from an older copy.
+//! Imports packs and snapshots that exist in the store but not in the catalog, because the catalog was restored from an
+//! older backup.
 
 use super::gc;
 use crate::{
@@ -22,8 +23,8 @@ pub(crate) fn snapshot<R: Read>(
     as_of_index: u64,
     snapshot: &Snapshot,
 ) -> Outcome {
-    if let Some(there) = cx.txn.snapshot(snapshot.id)? {
-        return Ok(Reply::Snapshot(Box::new(there)));
+    if let Some(existing) = cx.txn.snapshot(snapshot.id)? {
+        return Ok(Reply::Snapshot(Box::new(existing)));
     }
     if cx.txn.vault_use(snapshot.vault)?.last_loss_index > as_of_index {
         return refuse(
@@ -37,8 +38,8 @@ pub(crate) fn snapshot<R: Read>(
             format!("there is no source {}", snapshot.source),
         );
     };
-    let place = keys::snapshot_by_source(&snapshot.source, snapshot.sequence);
-    if cx.txn.record::<SnapshotId>(&place)?.is_some() {
+    let sequence_key = keys::snapshot_by_source(&snapshot.source, snapshot.sequence);
+    if cx.txn.record::<SnapshotId>(&sequence_key)?.is_some() {
         return refuse(
             ErrorKind::Conflict,
             format!(
@@ -47,7 +48,7 @@ pub(crate) fn snapshot<R: Read>(
             ),
         );
     }
-    // The copy was made while it ran.
+    // The catalog backup may have been taken while the snapshot's session was open.
     let open = cx.txn.open_sessions()?;
     if let Some(session) = open.into_iter().find(|session| session.snapshot == snapshot.id) {
         sessions::end(
@@ -62,8 +63,9 @@ pub(crate) fn snapshot<R: Read>(
     source.next_sequence = source.next_sequence.max(snapshot.sequence.saturating_add(1));
     cx.txn.put(keys::source(&snapshot.source), &source)?;
     cx.txn.put(keys::snapshot(snapshot.id), snapshot)?;
-    cx.txn.put(place, &snapshot.id)?;
-    // By this its root counts as dead once it was deleted and forgotten; else it would come back again.
+    cx.txn.put(sequence_key, &snapshot.id)?;
+    // This session record marks the root object as dead once the snapshot is deleted and its record removed. Otherwise
+    // the snapshot would be imported again.
     let session = Session {
         id: SessionId(snapshot.id.0),
         source: snapshot.source.clone(),

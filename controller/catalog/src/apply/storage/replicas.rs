@@ -1,4 +1,4 @@
-//! Stores that hold copies.
+//! Applies changes to the records of secondary stores.
 
 use crate::{
     apply::{Context, Outcome, refuse},
@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::{ErrorKind, Name, SnapshotId, StoreId, UnixMillis};
 use std::collections::BTreeMap;
 
-/// Most further stores; the list of each one's objects is held in memory.
+/// Maximum number of secondary stores. The object list of each one is held in memory.
 const REPLICAS_MAX: usize = 16;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -104,7 +104,7 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document:
         document: document.to_owned(),
         marks: before.map_or_else(BTreeMap::new, |before| before.marks.clone()),
         scrubbed_day: before.map_or(cx.now / DAY_MS, |before| before.scrubbed_day),
-        // Another `lock_for` may lock new objects for less, or not at all.
+        // With a different `lock_for`, new objects may be locked for a shorter time or not at all.
         locked_until: before
             .filter(|before| lock_of(&before.document) == lock_of(document))
             .map_or(0, |before| before.locked_until),
@@ -118,7 +118,8 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document:
     })
 }
 
-/// What of a document decides about locks. Untyped, so that every version reads the same out of it.
+/// Returns the fields of a store document that determine object locks. The JSON is parsed untyped, so that every
+/// version gets the same result.
 fn lock_of(document: &str) -> [serde_json::Value; 2] {
     let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
     ["location", "lock_for"].map(|name| document[name].clone())
@@ -136,7 +137,7 @@ fn update<R: Read>(
     Ok(())
 }
 
-/// Leaves a tombstone of a snapshot or page: copies delete nothing without one.
+/// Records a tombstone for a snapshot or journal page. Without one, its copies are never deleted.
 pub(crate) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
     if !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty() || cx.txn.roster()?.is_some() {
         cx.txn.put(keys::root_forgotten(id), &cx.now)?;
@@ -146,20 +147,21 @@ pub(crate) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotI
     Ok(())
 }
 
-/// How a backup ends whose agent got no answer to its commit. Where its policy has `after`, success would promise too much.
+/// Returns the outcome of a backup whose agent received no reply to its commit. If the policy has `after`, the backup
+/// does not count as successful, because the copies at those sites are unconfirmed.
 pub(crate) fn unacknowledged<R: Read>(
     cx: &Context<'_, '_, R>,
     job: &Job,
     committed: JobOutcome,
     state: JobState,
-    why: &str,
+    reason: &str,
 ) -> Outcome<JobOutcome> {
-    let plan = cx.txn.source_plan(&job.source)?;
-    let policy = plan
-        .map(|plan| cx.txn.policy(&plan.policy))
+    let source_plan = cx.txn.source_plan(&job.source)?;
+    let policy = source_plan
+        .map(|source_plan| cx.txn.policy(&source_plan.policy))
         .transpose()?
         .flatten();
-    // Untyped, so that every version reads the same out of it.
+    // Parsed untyped, so that every version gets the same result.
     let document = policy.and_then(|policy| serde_json::from_str::<serde_json::Value>(&policy.document).ok());
     if document.is_none_or(|document| document["after"][0].is_null()) {
         return Ok(committed);
@@ -172,13 +174,13 @@ pub(crate) fn unacknowledged<R: Read>(
             ErrorKind::Unavailable
         }),
         error: format!(
-            "the snapshot is in the primary store, but not confirmed at the sites of `after`: {why}"
+            "the snapshot is in the primary store, but not confirmed at the sites of `after`: {reason}"
         ),
         ..committed
     })
 }
 
-/// Action and object for the audit trail.
+/// Returns the action and object for the audit log.
 pub(crate) fn describe(change: &ReplicaChange) -> (&'static str, String) {
     match change {
         ReplicaChange::Put { name, .. } => ("store.put", name.to_string()),

@@ -1,4 +1,4 @@
-//! The steps of a key rotation.
+//! Applies the steps of a vault key rotation.
 
 use crate::{
     apply::{Context, Outcome, identity, refuse},
@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_core::ErrorKind;
 
-/// The refusal of a step that was prepared for an epoch that is no longer current.
+/// The error message for a step that was prepared for an epoch that is no longer current.
 pub const CONCURRENT_ROTATION: &str =
     "another command changed the vault's keys at the same time; see `holdfastctl key status`";
 

@@ -1,4 +1,4 @@
-//! Sources, hosts and archived WAL of an earlier controller, whose store this one has taken over.
+//! Imports the sources, agents and archived WAL of an earlier controller whose store this one has taken over.
 
 use crate::{
     apply::{
@@ -21,6 +21,7 @@ use crate::{
 use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
 
+/// Imports a source and its agent. A source that already exists keeps its settings.
 pub(crate) fn source<R: Read>(
     cx: &mut Context<'_, '_, R>,
     (agent, is_retired): (&Agent, bool),
@@ -55,10 +56,11 @@ pub(crate) fn source<R: Read>(
         }
         return Ok(Reply::Done);
     }
-    // Snapshots and pages are counted as they come in. A spool still may hold WAL, and what was pruned is not the end of the archive.
+    // Snapshots and pages are counted as they are imported. Spool records are kept, because a spool may still hold WAL.
+    // Pruned ranges are kept, so that a pruned file is not mistaken for the end of the archive.
     let generation = old.generation();
     let mut journal = Journal::unbound(generation);
-    // The copy of the catalog may be from before a reset.
+    // The catalog backup may predate a journal reset.
     let is_current = old
         .journal
         .as_ref()
@@ -92,7 +94,7 @@ pub(crate) fn source<R: Read>(
     Ok(Reply::Done)
 }
 
-/// Prepares a known source for later snapshots of the earlier controller, which will be its newest ones.
+/// Prepares an existing source for newer snapshots from the earlier controller, which will become its latest ones.
 fn catch_up<R: Read>(
     cx: &mut Context<'_, '_, R>,
     mut known: Source,
@@ -119,7 +121,8 @@ fn catch_up<R: Read>(
     Ok(())
 }
 
-/// Adds what the earlier controller had found. Sequence numbers are capped, so that the next backup can resolve them.
+/// Merges the problems that the earlier controller had recorded. Sequence numbers are capped, so that the next backup
+/// can resolve the problems.
 fn add_findings<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, findings: &Findings) -> Outcome<()> {
     let (name, next, old) = (&source.source, source.next_sequence, &findings.shortfall);
     shortfalls::update(cx, name, |shortfall| {
@@ -167,7 +170,7 @@ fn add_findings<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, findings:
     Ok(())
 }
 
-/// Pages come in their order, but with gaps: policies have deleted some.
+/// Imports a journal page. Pages arrive in order, but with gaps where retention has deleted some.
 pub(crate) fn page<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
@@ -204,7 +207,7 @@ pub(crate) fn page<R: Read>(
         source.journal.get_or_insert_with(|| Journal::new(system_id))
     };
     let is_newest = new.number >= journal.next_page;
-    // After a forced failover both sides number their pages alike, so only the names show which WAL is newer.
+    // After a forced failover both sides use the same page numbers, so only the file names show which WAL is newer.
     let is_split = Split::read(&*cx.txn)?.is_some();
     let mut outcomes = Vec::with_capacity(new.files.len());
     for file in &new.files {

@@ -1,4 +1,4 @@
-//! Users and approvals in the state machine.
+//! Tests of users and two-person approval.
 
 use super::*;
 use crate::access::{AccessChange, AccessQueries as _, UserRole, UserSpec};
@@ -41,7 +41,7 @@ fn approve(id: u64) -> Command {
 }
 
 impl World {
-    /// Alice and bob, with approvals enabled.
+    /// A catalog with the administrators alice and bob, and with approvals enabled.
     fn with_approvals() -> Self {
         let mut world = Self::new();
         assert_eq!(world.outcome(&alice(), create("bob")), None);
@@ -50,6 +50,7 @@ impl World {
         world
     }
 
+    /// Applies a command, and returns the error kind if it is refused.
     fn outcome(&mut self, actor: &Actor, command: Command) -> Option<ErrorKind> {
         match self.propose(actor.clone(), None, command) {
             Reply::Refused(refusal) => Some(refusal.kind),
@@ -57,6 +58,7 @@ impl World {
         }
     }
 
+    /// Applies a command that needs approval, and returns the ID of the approval request.
     #[track_caller]
     fn request(&mut self, actor: &Actor, command: Command) -> u64 {
         assert_eq!(self.outcome(actor, command), Some(ErrorKind::ApprovalNeeded));

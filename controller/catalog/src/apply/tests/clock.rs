@@ -1,4 +1,4 @@
-//! Catalog time under clocks that are wrong.
+//! Tests of catalog time when the system clock is wrong.
 
 use super::*;
 
@@ -16,19 +16,19 @@ fn catalog_time_never_goes_back() {
 fn one_start_with_a_clock_far_ahead_does_not_date_everything_wrong() {
     const DAY: u64 = 24 * 3600 * 1000;
     let mut world = World::new();
-    let begin = world.kv.catalog_time().unwrap();
-    let mut at = |time: u64, job: u8| {
+    let start = world.kv.catalog_time().unwrap();
+    let mut propose_at = |time: u64, job: u8| {
         world.time = time;
         let _ = world.system(create_job(job));
         world.kv.catalog_time().unwrap()
     };
-    assert_eq!(at(begin + 730 * DAY, 1), begin + 730 * DAY);
-    // An empty battery: that clock is wrong, too.
-    assert_eq!(at(5, 2), begin + 730 * DAY);
-    assert_eq!(at(begin + DAY, 3), begin + DAY);
-    assert_eq!(at(begin, 4), begin + DAY);
-    // All controllers were off for a season.
-    assert_eq!(at(begin + 100 * DAY, 5), begin + 100 * DAY);
-    assert_eq!(at(begin + 131 * DAY, 6), begin + 131 * DAY);
-    assert_eq!(at(begin + 50 * DAY, 7), begin + 131 * DAY);
+    assert_eq!(propose_at(start + 730 * DAY, 1), start + 730 * DAY);
+    // A clock reset by a dead battery is also wrong, and is ignored.
+    assert_eq!(propose_at(5, 2), start + 730 * DAY);
+    assert_eq!(propose_at(start + DAY, 3), start + DAY);
+    assert_eq!(propose_at(start, 4), start + DAY);
+    // All controllers were switched off for three months.
+    assert_eq!(propose_at(start + 100 * DAY, 5), start + 100 * DAY);
+    assert_eq!(propose_at(start + 131 * DAY, 6), start + 131 * DAY);
+    assert_eq!(propose_at(start + 50 * DAY, 7), start + 131 * DAY);
 }

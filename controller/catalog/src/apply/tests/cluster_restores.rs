@@ -1,4 +1,4 @@
-//! Restores of whole PostgreSQL backups: what may be asked for, and what is kept of them.
+//! Tests of jobs that restore a whole PostgreSQL cluster: their validation, reports and stored format.
 
 use super::{test_restores::world, *};
 use crate::model::{ClusterReport, ClusterRestoreSpec, Job, RecoverySpec, RestoreSpec};
@@ -48,7 +48,7 @@ fn report() -> ClusterReport {
     }
 }
 
-/// An end with a report.
+/// Returns a command that finishes the job with a report.
 fn ended(job: JobId) -> Command {
     let Command::FinishJob { outcome, .. } = finish(job, JobState::Succeeded) else {
         unreachable!()
@@ -73,14 +73,14 @@ fn only_clusters_are_restored_as_such_and_within_bounds() {
         restore(spec)
     };
     let long = "/".repeat(10_000);
-    for too_much in [
+    for oversized in [
         with(&|spec| spec.target.clone_from(&long)),
         with(&|spec| spec.action.clone_from(&long)),
         with(&|spec| spec.tablespaces = vec![long.clone()]),
         with(&|spec| spec.tablespaces = vec!["a=/b".into(); 1001]),
         with(&|spec| spec.recovery.as_mut().unwrap().value.clone_from(&long)),
     ] {
-        world.refused(ErrorKind::TooLarge, too_much);
+        world.refused(ErrorKind::TooLarge, oversized);
     }
     world.ok(restore(spec(snapshot)));
 
@@ -96,8 +96,8 @@ fn the_report_is_kept_and_a_lost_one_is_not_begun_again() {
     world.ok(restore(spec(snapshot)));
     world.ok(Command::StartJob { job, attempt: 1 });
     world.ok(ended(job));
-    let kept = world.kv.job(job).unwrap().unwrap().outcome.unwrap();
-    assert_eq!(kept.cluster.as_deref(), Some(&report()));
+    let stored = world.kv.job(job).unwrap().unwrap().outcome.unwrap();
+    assert_eq!(stored.cluster.as_deref(), Some(&report()));
 
     let (mut world, snapshot) = self::world();
     world.ok(restore(spec(snapshot)));
@@ -112,7 +112,7 @@ fn the_report_is_kept_and_a_lost_one_is_not_begun_again() {
     assert!(lost.outcome.unwrap().error.contains("--in-place"));
 }
 
-/// A job of a restore as versions wrote it that restored files only.
+/// A restore job as written by versions that could restore only files.
 #[derive(Serialize)]
 struct EarlierJob {
     id: JobId,
@@ -182,7 +182,7 @@ fn jobs_of_an_earlier_version_are_read_and_written_as_they_were() {
         trace: String::new(),
     };
     let bytes = crate::kv::encode(&earlier).unwrap();
-    let now: Job = crate::kv::decode(&bytes).unwrap();
+    let decoded: Job = crate::kv::decode(&bytes).unwrap();
     let spec = RestoreSpec {
         snapshot,
         target: "/srv/x".into(),
@@ -191,7 +191,7 @@ fn jobs_of_an_earlier_version_are_read_and_written_as_they_were() {
         numeric_owner: false,
         options: None,
     };
-    assert_eq!(now.work, JobWork::Restore(spec));
-    assert_eq!(now.outcome.as_ref().unwrap().cluster, None);
-    assert_eq!(crate::kv::encode(&now).unwrap(), bytes);
+    assert_eq!(decoded.work, JobWork::Restore(spec));
+    assert_eq!(decoded.outcome.as_ref().unwrap().cluster, None);
+    assert_eq!(crate::kv::encode(&decoded).unwrap(), bytes);
 }

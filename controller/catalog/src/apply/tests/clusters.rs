@@ -1,13 +1,13 @@
-//! PostgreSQL clusters behind sources: backed up by one job at a time, and never two in one source.
+//! Tests that a PostgreSQL cluster is backed up by one job at a time, and that a source never mixes two clusters.
 
 use super::*;
 use crate::model::PostgresSpec;
 
 const CLUSTER: u64 = 7_301_234_567_890_123_456;
 
-fn put(text: &str) -> Command {
+fn put(source_name: &str) -> Command {
     Command::PutSource {
-        source: text.parse().unwrap(),
+        source: source_name.parse().unwrap(),
         document: "{}".into(),
         files: None,
         postgres: Some(PostgresSpec {
@@ -21,20 +21,20 @@ fn put(text: &str) -> Command {
     }
 }
 
-fn create(n: u8, text: &str) -> Command {
+fn create(n: u8, source_name: &str) -> Command {
     Command::CreateJob {
         job: JobId([n; 16]),
         work: JobWork::Backup,
-        source: text.parse().unwrap(),
+        source: source_name.parse().unwrap(),
         agent: name("web1"),
     }
 }
 
-fn open(n: u8, text: &str, system_id: u64) -> Command {
+fn open(n: u8, source_name: &str, system_id: u64) -> Command {
     Command::OpenSession {
         session: SessionId([n; 16]),
         snapshot: SnapshotId([n; 16]),
-        source: text.parse().unwrap(),
+        source: source_name.parse().unwrap(),
         agent: name("web1"),
         incarnation: 1,
         job: JobId([n; 16]),
@@ -50,7 +50,7 @@ fn start(n: u8) -> Command {
     }
 }
 
-/// Both sources are there, and the first has a backup of the cluster.
+/// A catalog with two PostgreSQL sources, of which the first has a backup of `CLUSTER`.
 fn world() -> World {
     let mut world = World::new();
     world.ok(put("web1/one"));
@@ -59,10 +59,10 @@ fn world() -> World {
     world
 }
 
-fn back_up(world: &mut World, n: u8, text: &str) {
-    world.ok(create(n, text));
+fn back_up(world: &mut World, n: u8, source_name: &str) {
+    world.ok(create(n, source_name));
     world.ok(start(n));
-    let Reply::Session { session, .. } = world.ok(open(n, text, CLUSTER)) else {
+    let Reply::Session { session, .. } = world.ok(open(n, source_name, CLUSTER)) else {
         panic!("no session");
     };
     world.ok(commit(session.id, session.fence, world.index));
@@ -75,25 +75,25 @@ fn a_cluster_is_backed_up_by_one_job_at_a_time() {
     world.ok(create(2, "web1/one"));
     world.ok(start(2));
     world.ok(open(2, "web1/one", CLUSTER));
-    // Whose cluster is not known yet is found out when its agent has asked its server.
+    // The second source's cluster is unknown until its agent has queried the server and opens a session.
     world.ok(create(3, "web1/two"));
     world.ok(start(3));
     world.refused(ErrorKind::Conflict, open(3, "web1/two", CLUSTER));
-    // Another cluster's is nobody's business.
+    // A backup of a different cluster does not conflict.
     world.ok(open(3, "web1/two", CLUSTER + 1));
     world.ok(finish(JobId([3; 16]), JobState::Failed));
     world.ok(finish(JobId([2; 16]), JobState::Failed));
 
     back_up(&mut world, 4, "web1/two");
     world.ok(create(5, "web1/two"));
-    // One that waits for its agent does not keep others waiting.
+    // A job that is still waiting for its agent does not block others.
     world.ok(create(6, "web1/one"));
     world.ok(start(6));
     world.ok(open(6, "web1/one", CLUSTER));
     world.ok(start(5));
     world.refused(ErrorKind::Conflict, open(5, "web1/two", CLUSTER));
     world.ok(finish(JobId([5; 16]), JobState::Failed));
-    // Known by now: refused at once, with the job that runs.
+    // The source's cluster is now known, so the job is refused at once. The error names the running job.
     match world.system(create(7, "web1/two")) {
         Reply::Refused(refusal) => {
             assert_eq!(refusal.kind, ErrorKind::Conflict);
@@ -112,7 +112,7 @@ fn a_source_with_snapshots_stays_that_of_its_cluster() {
     world.ok(start(2));
     world.refused(ErrorKind::Invalid, open(2, "web1/one", CLUSTER + 1));
     world.ok(open(2, "web1/one", CLUSTER));
-    // A first try that made no snapshot does not bind.
+    // A first attempt that made no snapshot does not bind the source.
     world.ok(create(3, "web1/two"));
     world.ok(start(3));
     world.ok(open(3, "web1/two", CLUSTER + 1));

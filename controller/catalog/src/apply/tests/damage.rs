@@ -1,15 +1,15 @@
-//! Damaged packs: noted once, and no commit that was checked before passes.
+//! Tests of damaged packs: damage is recorded once, and a commit that was checked before that is refused.
 
 use super::*;
 use crate::kv::{decode, encode};
 use serde::{Deserialize, Serialize};
 
-fn note(damaged: &[u8], whole: &[u8]) -> Command {
+fn note(damaged: &[u8], intact: &[u8]) -> Command {
     let ids = |packs: &[u8]| packs.iter().map(|pack| PackId([*pack; 32])).collect();
     Command::RegisterPacks {
         packs: Vec::new(),
         damaged: ids(damaged),
-        whole: ids(whole),
+        whole: ids(intact),
     }
 }
 
@@ -26,7 +26,7 @@ fn what_was_checked_before_damage_was_noted_is_checked_again() {
     let (session, fence, _) = world.session(3);
     let as_of = world.index;
     world.ok(note(&[1, 9], &[]));
-    assert_eq!(damaged(&world), [1], "nobody knows the other one");
+    assert_eq!(damaged(&world), [1], "the unregistered pack is ignored");
     world.refused(ErrorKind::Conflict, commit(session, fence, as_of));
     let as_of = world.index;
     world.ok(note(&[1], &[2]));
@@ -43,7 +43,7 @@ fn what_was_checked_before_damage_was_noted_is_checked_again() {
     assert_eq!(damaged(&world), [2]);
 }
 
-/// The command as the first released program knows it.
+/// `Command::RegisterPacks` as the first release defines it.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Released {
     RegisterPacks { packs: Vec<PackRegistration> },
@@ -51,8 +51,8 @@ enum Released {
 
 #[test]
 fn the_first_released_program_reads_it_as_an_entry_that_registers_nothing() {
-    let noted: Released = decode(&encode(&note(&[1], &[2])).unwrap()).unwrap();
-    assert_eq!(noted, Released::RegisterPacks { packs: Vec::new() });
+    let decoded: Released = decode(&encode(&note(&[1], &[2])).unwrap()).unwrap();
+    assert_eq!(decoded, Released::RegisterPacks { packs: Vec::new() });
     let command = register(SessionId([1; 16]), 7, 3);
     let Command::RegisterPacks { packs, .. } = command.clone() else {
         panic!("{command:?}")

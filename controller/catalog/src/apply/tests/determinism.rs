@@ -1,4 +1,4 @@
-//! Equal entries make equal catalogs, whatever they are and however they are batched.
+//! Tests that the same entries produce the same catalog, however they are batched.
 
 use super::*;
 use crate::{
@@ -99,7 +99,8 @@ fn any_proposal() -> impl Strategy<Value = Proposal> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
-    /// In memory one by one, on disk in batches: the same catalog, and never two open sessions of a source.
+    /// Applying entries one by one in memory and in batches on disk gives the same catalog. A source never has two open
+    /// sessions.
     #[test]
     fn equal_entries_make_equal_catalogs(
         proposals in proptest::collection::vec(any_proposal(), 1..60),

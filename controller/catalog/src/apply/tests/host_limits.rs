@@ -1,4 +1,4 @@
-//! Limits of a source and of a job's outcome.
+//! Tests of the resource limits that are stored with a source and with a job's outcome.
 
 use super::*;
 use crate::model::{LimitsInForce, Source};
@@ -41,11 +41,11 @@ fn limits_are_kept_with_their_source_and_bad_ones_refused() {
         }
     );
     assert_eq!(world.kv.source(&source()).unwrap().unwrap().limits, slow);
-    let none = HostLimits {
+    let zero_weight = HostLimits {
         cpu_weight: Some(0),
         ..slow
     };
-    world.refused(ErrorKind::Invalid, put(none));
+    world.refused(ErrorKind::Invalid, put(zero_weight));
     assert_eq!(world.kv.source(&source()).unwrap().unwrap().limits, slow);
 }
 
@@ -55,7 +55,7 @@ fn sources_of_an_earlier_version_have_no_limits() {
     world.ok(put(HostLimits::default()));
     let plain = world.kv.source(&source()).unwrap().unwrap();
     let bytes = crate::kv::encode(&plain).unwrap();
-    // Without limits the record is what earlier versions wrote.
+    // Without limits, the record is the same as in earlier versions.
     assert!(!bytes.windows(6).any(|window| window == b"limits"));
     assert_eq!(crate::kv::decode::<Source>(&bytes).unwrap(), plain);
 }
@@ -94,6 +94,6 @@ fn what_an_agent_said_of_limits_stays_with_the_job() {
         attempt: 1,
         outcome,
     });
-    let ended = world.kv.job(job).unwrap().unwrap();
-    assert_eq!(ended.outcome.unwrap().limits, Some(limits));
+    let finished = world.kv.job(job).unwrap().unwrap();
+    assert_eq!(finished.outcome.unwrap().limits, Some(limits));
 }

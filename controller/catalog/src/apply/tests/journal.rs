@@ -1,4 +1,4 @@
-//! Journals: appended in order by one session, each name with one content.
+//! Tests of journals: page order, conflicting file contents, spool records and resets.
 
 use super::*;
 use crate::{
@@ -10,7 +10,7 @@ use holdfast_core::Generation;
 
 const SYSTEM: u64 = 77;
 
-/// A world whose source is of PostgreSQL.
+/// A catalog whose source is a PostgreSQL source.
 fn world() -> World {
     let mut world = World::new();
     world.ok(Command::PutSource {
@@ -39,6 +39,7 @@ fn open_journal(n: u8, system_id: u64) -> Command {
     }
 }
 
+/// Unpacks the reply to `OpenJournal`: session, fence, next page number and last root hash.
 fn opened(reply: Reply) -> (SessionId, u64, u64, [u8; 32]) {
     match reply {
         Reply::Journal {
@@ -98,7 +99,7 @@ fn a_name_has_one_content_and_another_one_is_kept_beside_it() {
         outcomes(world.ok(append(session, fence, index, first.clone()))),
         [Kept, Kept]
     );
-    // Its answer was lost: the same page acts once.
+    // A retry after a lost reply changes nothing.
     let before = world.without_clock();
     assert_eq!(
         outcomes(world.ok(append(session, fence, index, first))),
@@ -157,9 +158,9 @@ fn pages_follow_each_other_and_are_of_one_cluster() {
         ErrorKind::Invalid,
         append(session, fence, later, page(1, [0; 32], &[("A", 1)])),
     );
-    // Nothing is in it yet, so that a mistaken first try binds it to no cluster.
+    // The journal is still empty, so a first attempt with the wrong cluster does not bind it.
     let _ = opened(world.ok(open_journal(2, SYSTEM + 1)));
-    // The same agent opens it anew, as after a restart: what had it open before is over.
+    // The same agent opens the journal again, as after a restart. This ends its previous session.
     let (new, new_fence, ..) = opened(world.ok(open_journal(3, SYSTEM)));
     let index = world.index;
     world.refused(
@@ -168,7 +169,7 @@ fn pages_follow_each_other_and_are_of_one_cluster() {
     );
     world.ok(append(new, new_fence, index, page(1, [0; 32], &[("A", 1)])));
     world.refused(ErrorKind::Conflict, open_journal(4, SYSTEM + 1));
-    // And a source with a journal is not forgotten.
+    // A source with a journal cannot be deleted.
     world.refused(ErrorKind::Conflict, Command::DeleteSource { source: source() });
 }
 
@@ -189,8 +190,8 @@ fn a_backup_and_a_journal_of_one_source_go_on_side_by_side() {
         page(1, [0; 32], &[("A", 1)]),
     ));
     world.ok(commit(backup, backup_fence, index));
-    let left = world.kv.source(&source()).unwrap().unwrap();
-    assert_eq!(left.journal.unwrap().open_session, Some(journal));
+    let stored = world.kv.source(&source()).unwrap().unwrap();
+    assert_eq!(stored.journal.unwrap().open_session, Some(journal));
 }
 
 #[test]
@@ -198,7 +199,7 @@ fn garbage_collection_ends_journals_and_none_opens_meanwhile() {
     let mut world = world();
     let (session, fence, ..) = opened(world.ok(open_journal(1, SYSTEM)));
     let Reply::Gc { fence: gc } = world.ok(Command::GcBegin) else {
-        panic!("it did not begin");
+        panic!("garbage collection did not start");
     };
     let index = world.index;
     world.refused(
@@ -218,7 +219,7 @@ fn a_page_that_was_checked_before_a_deletion_is_checked_again() {
     world.ok(Command::CancelJob { job });
     let checked = world.index;
     let Reply::Gc { fence: gc } = world.ok(Command::GcBegin) else {
-        panic!("it did not begin");
+        panic!("garbage collection did not start");
     };
     world.ok(Command::GcDelete {
         fence: gc,
@@ -250,16 +251,16 @@ fn a_tail_is_open_until_that_very_mark_is_taken_back() {
     let mut world = world();
     let marks = |world: &World| -> Vec<u8> {
         let journal = world.kv.source(&source()).unwrap().unwrap().journal.unwrap();
-        journal.tails.iter().map(|tail| tail.mark[0]).collect()
+        journal.tails.iter().map(|spool| spool.mark[0]).collect()
     };
     world.ok(mark(1, SYSTEM, true));
     assert_eq!(marks(&world), [1]);
-    // Bound to the cluster, which only the one who may have its WAL can change while nothing is kept.
+    // The journal is now bound to the cluster. While it is empty, only the agent with the spool can change that.
     world.refused(ErrorKind::Conflict, open_journal(1, SYSTEM + 1));
     world.refused(ErrorKind::Conflict, Command::DeleteSource { source: source() });
     world.ok(mark(2, SYSTEM, true));
     assert_eq!(marks(&world), [2]);
-    // A late one changes nothing.
+    // A delayed removal of the old mark changes nothing.
     world.ok(mark(1, SYSTEM, false));
     assert_eq!(marks(&world), [2]);
     world.ok(mark(2, SYSTEM, false));
@@ -277,7 +278,7 @@ fn a_tail_that_was_given_up_counts_again_when_its_agent_shows_it() {
     let mut world = world();
     let marks = |world: &World| -> Vec<u8> {
         let journal = world.kv.source(&source()).unwrap().unwrap().journal.unwrap();
-        journal.tails.iter().map(|tail| tail.mark[0]).collect()
+        journal.tails.iter().map(|spool| spool.mark[0]).collect()
     };
     let give_up = |mark: u8| Command::GiveUpTails {
         source: source(),
@@ -286,7 +287,7 @@ fn a_tail_that_was_given_up_counts_again_when_its_agent_shows_it() {
     };
     world.ok(mark(1, SYSTEM, true));
     world.refused(ErrorKind::NotFound, give_up(2));
-    assert_eq!(marks(&world), [1], "another spool's");
+    assert_eq!(marks(&world), [1], "the mark belongs to another spool");
     world.ok(give_up(1));
     assert_eq!(marks(&world), Vec::<u8>::new());
     for _ in 0..2 {

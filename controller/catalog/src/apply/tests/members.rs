@@ -1,4 +1,4 @@
-//! Sources of several agents: who may do what, side by side and one after the other.
+//! Tests of sources that several agents serve: permissions, alternating backups and concurrent journal sessions.
 
 use super::*;
 use crate::{
@@ -30,7 +30,8 @@ fn put(members: &[&str]) -> Command {
     }
 }
 
-/// Agents `web1`, `web2` and `web3` of one vault and `away4` of another; the first two serve one source.
+/// A catalog with the agents `web1`, `web2` and `web3` in one vault and `away4` in another. The first two serve one
+/// source.
 fn world() -> World {
     let mut world = World::new();
     world.ok(Command::PutVault {
@@ -95,7 +96,7 @@ fn mark(n: u8, agent: &str, is_open: bool) -> Command {
     }
 }
 
-/// A journal that was opened, and where it is to go on.
+/// An open journal session, with the next page number and the last root hash.
 struct Opened {
     session: SessionId,
     fence: u64,
@@ -119,17 +120,17 @@ fn opened(reply: Reply) -> Opened {
     }
 }
 
-fn append(world: &World, to: &Opened, root: u8, file: &str) -> Command {
+fn append(world: &World, journal: &Opened, root: u8, file: &str) -> Command {
     Command::AppendJournal {
-        session: to.session,
-        fence: to.fence,
+        session: journal.session,
+        fence: journal.fence,
         as_of_index: world.index,
         page: NewPage {
             id: SnapshotId([100 + root; 16]),
-            number: to.next,
+            number: journal.next,
             root_hash: [root; 32],
             root_len: 10,
-            previous: to.last,
+            previous: journal.last,
             files: vec![NewFile {
                 written_at: 0,
                 name: file.into(),
@@ -175,7 +176,7 @@ fn who_is_no_member_opens_nothing() {
         world.refused(ErrorKind::Denied, open_journal(2, agent));
         world.refused(ErrorKind::Denied, mark(2, agent, true));
     }
-    // A member's session is of its own job, and a member of one source is none of another.
+    // A member cannot open a session for another member's job, and membership applies to one source only.
     world.refused(ErrorKind::Denied, open(1, "web2"));
     let elsewhere = Command::CreateJob {
         job: JobId([2; 16]),
@@ -214,7 +215,8 @@ fn members_append_side_by_side_and_no_page_is_lost() {
     let second = opened(world.ok(open_journal(2, "web2")));
     let page = append(&world, &first, 1, "A");
     assert_eq!(outcomes(world.ok(page)), [JournalOutcome::Kept]);
-    // It does not follow the last page any more; opened anew it does, and the other's session stays.
+    // The second member's page no longer follows the last page. After reopening it does, and the first member's session
+    // stays open.
     let late = append(&world, &second, 2, "A");
     world.refused(ErrorKind::Fenced, late);
     let second = opened(world.ok(open_journal(3, "web2")));
@@ -230,7 +232,7 @@ fn members_append_side_by_side_and_no_page_is_lost() {
     let page = append(&world, &first, 3, "B");
     assert_eq!(outcomes(world.ok(page)), [JournalOutcome::Kept]);
 
-    // Either may go, and the other's is still known.
+    // Closing one session leaves the other registered.
     for session in [&first, &second] {
         let journal = world.kv.source(&main()).unwrap().unwrap().journal.unwrap();
         assert!(journal.sessions().any(|open| open == session.session));
@@ -248,24 +250,28 @@ fn members_append_side_by_side_and_no_page_is_lost() {
 #[test]
 fn each_member_has_a_tail_of_its_own() {
     let mut world = world();
-    let tails = |world: &World| -> Vec<String> {
+    let spool_owners = |world: &World| -> Vec<String> {
         let journal = world.kv.source(&main()).unwrap().unwrap().journal.unwrap();
-        journal.tails.iter().map(|tail| tail.agent.to_string()).collect()
+        journal
+            .tails
+            .iter()
+            .map(|spool| spool.agent.to_string())
+            .collect()
     };
     world.ok(mark(1, "web1", true));
     world.ok(mark(2, "web2", true));
-    assert_eq!(tails(&world), ["web1", "web2"]);
-    // A mark is taken back by whose it is.
+    assert_eq!(spool_owners(&world), ["web1", "web2"]);
+    // Only the agent that registered a mark can remove it.
     world.ok(mark(1, "web2", false));
-    assert_eq!(tails(&world), ["web1", "web2"]);
+    assert_eq!(spool_owners(&world), ["web1", "web2"]);
     world.ok(mark(1, "web1", false));
-    assert_eq!(tails(&world), ["web2"]);
-    // Who is no member any more may still have WAL that was called archived, and say when that is not so.
+    assert_eq!(spool_owners(&world), ["web2"]);
+    // A former member may still have WAL that was reported as archived, and can report when its spool is empty.
     world.ok(put(&[]));
-    assert_eq!(tails(&world), ["web2"]);
+    assert_eq!(spool_owners(&world), ["web2"]);
     world.refused(ErrorKind::Denied, mark(3, "web2", true));
     world.ok(mark(2, "web2", false));
-    assert!(tails(&world).is_empty());
+    assert!(spool_owners(&world).is_empty());
 }
 
 #[test]
@@ -278,13 +284,13 @@ fn who_was_a_member_is_stopped_at_once() {
     let Reply::Session { session, .. } = world.ok(open(3, "web2")) else {
         panic!("no session");
     };
-    // What changes nothing ends nothing.
+    // Applying the same member list ends no session.
     world.ok(put(&["web2"]));
     assert_eq!(world.kv.open_sessions().unwrap().len(), 3);
     world.ok(put(&["web3"]));
-    let left = world.kv.open_sessions().unwrap();
+    let remaining = world.kv.open_sessions().unwrap();
     assert_eq!(
-        left.iter().map(|left| left.id).collect::<Vec<_>>(),
+        remaining.iter().map(|remaining| remaining.id).collect::<Vec<_>>(),
         [owner.session]
     );
     let page = append(&world, &member, 1, "A");
@@ -299,7 +305,7 @@ fn who_was_a_member_is_stopped_at_once() {
     world.ok(page);
 }
 
-/// The settings as versions wrote them that knew no members.
+/// `PostgresSpec` as written by versions without members.
 #[derive(serde::Serialize)]
 struct Earlier {
     cluster: Name,
@@ -313,9 +319,9 @@ fn settings_of_an_earlier_version_have_no_members() {
         fast_checkpoint: true,
     };
     let bytes = crate::kv::encode(&earlier).unwrap();
-    let now: PostgresSpec = crate::kv::decode(&bytes).unwrap();
-    assert_eq!(now.members, Vec::<Name>::new());
-    assert_eq!(crate::kv::encode(&now).unwrap(), bytes);
+    let decoded: PostgresSpec = crate::kv::decode(&bytes).unwrap();
+    assert_eq!(decoded.members, Vec::<Name>::new());
+    assert_eq!(crate::kv::encode(&decoded).unwrap(), bytes);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Policies, what they delete, and clocks that are wrong.
+//! Tests of policy assignment, scheduled backups and retention, including under wrong clocks.
 
 use super::*;
 use crate::{
@@ -37,7 +37,7 @@ fn a_source_gets_the_policy_that_its_document_names() {
             .unwrap()
             .map(|plan| plan.policy.to_string())
     };
-    // It was there before there were policies.
+    // The source predates policies, so it does not get the standard one.
     world.ok(put_source(PolicyChange::Standard));
     assert_eq!(policy(&world), None);
     world.refused(ErrorKind::NotFound, put_source(PolicyChange::Is(name("nightly"))));
@@ -67,32 +67,35 @@ fn who_asks_for_a_backup_gets_the_planned_one_unless_it_has_begun() {
     world.ok(put_source(PolicyChange::Is(name("standard"))));
     world.ok(planned(1, 500));
     world.refused(ErrorKind::Conflict, planned(2, 500));
-    let ask = |world: &mut World, n| world.propose(Actor::Admin(name("alice")), None, create_job(n));
-    match ask(&mut world, 3) {
+    let request_backup =
+        |world: &mut World, n| world.propose(Actor::Admin(name("alice")), None, create_job(n));
+    match request_backup(&mut world, 3) {
         Reply::Job(job) => assert_eq!(
             (job.id, job.requested_by.as_str()),
             (JobId([1; 16]), "admin/alice")
         ),
         other => panic!("{other:?}"),
     }
-    // It is his now, and what becomes of it says nothing of the planned runs.
+    // The job is now a manual one, so its failure does not count against the schedule.
     world.ok(finish(JobId([1; 16]), JobState::Failed));
-    let plan = |world: &World| world.kv.source_plan(&source()).unwrap().unwrap();
-    assert_eq!((plan(&world).planned, plan(&world).failures), (500, 0));
+    let schedule = |world: &World| world.kv.source_plan(&source()).unwrap().unwrap();
+    assert_eq!((schedule(&world).planned, schedule(&world).failures), (500, 0));
     world.ok(planned(4, 600));
     world.ok(Command::StartJob {
         job: JobId([4; 16]),
         attempt: 1,
     });
-    assert!(matches!(ask(&mut world, 5), Reply::Refused(refusal) if refusal.kind == ErrorKind::Conflict));
+    assert!(
+        matches!(request_backup(&mut world, 5), Reply::Refused(refusal) if refusal.kind == ErrorKind::Conflict)
+    );
     world.ok(finish(JobId([4; 16]), JobState::Failed));
-    assert_eq!((plan(&world).planned, plan(&world).failures), (600, 1));
-    // The same run once more, and then the next one.
+    assert_eq!((schedule(&world).planned, schedule(&world).failures), (600, 1));
+    // Retry the same scheduled run, then start the next one.
     world.ok(planned(6, 600));
-    assert_eq!(plan(&world).failures, 1);
+    assert_eq!(schedule(&world).failures, 1);
     world.ok(finish(JobId([6; 16]), JobState::Cancelled));
     world.ok(planned(7, 700));
-    assert_eq!(plan(&world).failures, 0);
+    assert_eq!(schedule(&world).failures, 0);
 }
 
 #[test]
@@ -129,9 +132,9 @@ fn what_lost_most_of_its_files_is_not_whole() {
         world.ok(finish(job, JobState::Succeeded));
         world.kv.source_plan(&source()).unwrap().unwrap().whole_at == world.time
     };
-    let whole = [(1, 4000), (2, 0), (3, 0), (4, 3900)].map(|(n, files)| back_up(n, files));
-    assert_eq!(whole, [true, false, false, true]);
-    // Unless somebody says that it was meant.
+    let complete = [(1, 4000), (2, 0), (3, 0), (4, 3900)].map(|(n, files)| back_up(n, files));
+    assert_eq!(complete, [true, false, false, true]);
+    // The backup counts as complete once an operator accepts the loss.
     assert!(!back_up(5, 12));
     assert_eq!(
         world.ok(Command::AcceptChange { source: source() }),
@@ -152,13 +155,13 @@ fn what_lost_most_of_its_files_is_not_whole() {
 fn a_plan_that_is_out_of_date_deletes_nothing() {
     let mut world = World::new();
     let [first, second, third] = [1, 2, 3].map(|n| world.commit(n));
-    let plan = by_policy(&world, &[first, second]);
+    let stale = by_policy(&world, &[first, second]);
     world.ok(Command::DeleteSnapshot {
         snapshot: third,
         undo_ms: WEEK,
     });
-    world.refused(ErrorKind::Conflict, plan);
-    // Without any snapshot nobody is left, whatever a rule says.
+    world.refused(ErrorKind::Conflict, stale);
+    // Retention never deletes the last snapshot, whatever the rules specify.
     let all = by_policy(&world, &[first, second]);
     world.refused(ErrorKind::Internal, all);
     world.ok(Command::HoldSnapshot {
@@ -168,13 +171,13 @@ fn a_plan_that_is_out_of_date_deletes_nothing() {
     });
     let held = by_policy(&world, &[first]);
     world.refused(ErrorKind::Conflict, held);
-    // The date alone ends no hold.
+    // A hold does not expire when only the date advances.
     world.time += 2 * DAY;
     let held = by_policy(&world, &[first]);
     assert!(matches!(world.system(held), Reply::Refused(refusal) if refusal.text.contains("held")));
     world.elapsed = 2 * DAY;
-    let ended = by_policy(&world, &[first]);
-    world.ok(ended);
+    let after_hold = by_policy(&world, &[first]);
+    world.ok(after_hold);
     assert_eq!(
         world.kv.snapshot(first).unwrap().unwrap().state,
         SnapshotState::Deleted
@@ -204,7 +207,7 @@ fn a_clock_that_jumps_by_years_ends_no_undo_period() {
     for ignore_undo in [false, true] {
         world.refused(ErrorKind::Conflict, forget(ignore_undo));
     }
-    // A day that was counted, and the rest of the week.
+    // One day of counted time is not enough; the full week is.
     world.elapsed = DAY;
     world.refused(ErrorKind::Conflict, forget(false));
     world.ok(Command::Tick { free: None });
@@ -215,10 +218,10 @@ fn a_clock_that_jumps_by_years_ends_no_undo_period() {
 #[test]
 fn jobs_and_sessions_of_long_ago_are_forgotten_and_their_snapshots_stay() {
     let mut world = World::new();
-    // Ids begin with their time: these are of 1970.
+    // IDs begin with a timestamp. These date from 1970.
     let snapshot = world.commit(0);
     world.ok(create_job(7));
-    let has = |world: &World| {
+    let records_exist = |world: &World| {
         let job = |n| world.kv.job(JobId([n; 16])).unwrap().is_some();
         (
             job(0),
@@ -226,19 +229,19 @@ fn jobs_and_sessions_of_long_ago_are_forgotten_and_their_snapshots_stay() {
             job(7),
         )
     };
-    let (begin, ahead) = (world.time, 3650 * DAY);
-    // A clock that is ahead makes nothing old.
+    let (start, ahead) = (world.time, 3650 * DAY);
+    // A clock that is ahead expires nothing.
     world.time += ahead;
     world.ok(Command::Tick { free: None });
-    assert_eq!(has(&world), (true, true, true));
-    world.time = begin + 80 * DAY;
+    assert_eq!(records_exist(&world), (true, true, true));
+    world.time = start + 80 * DAY;
     world.elapsed = 80 * DAY;
     world.ok(Command::Tick { free: None });
-    assert_eq!(has(&world), (true, true, true));
+    assert_eq!(records_exist(&world), (true, true, true));
     world.time += 20 * DAY;
     world.elapsed = 20 * DAY;
     world.ok(Command::Tick { free: None });
-    // One that is not over stays.
-    assert_eq!(has(&world), (false, false, true));
+    // The unfinished job is kept.
+    assert_eq!(records_exist(&world), (false, false, true));
     assert!(world.kv.snapshot(snapshot).unwrap().is_some());
 }

@@ -1,4 +1,4 @@
-//! Sources of PostgreSQL beside those of files.
+//! Tests of how PostgreSQL sources, file sources and other kinds are stored.
 
 use super::*;
 use crate::model::{PostgresSpec, Source, SourceSpec};
@@ -44,8 +44,8 @@ fn a_source_is_of_files_or_of_postgresql() {
     assert_eq!(world.ok(put(None, Some(postgres(true)))), changed(true));
     assert_eq!(world.ok(put(None, Some(postgres(true)))), changed(false));
     assert_eq!(world.ok(put(None, Some(postgres(false)))), changed(true));
-    let kept = world.kv.source(&source()).unwrap().unwrap();
-    assert_eq!((kept.files, kept.postgres), (None, Some(postgres(false))));
+    let stored = world.kv.source(&source()).unwrap().unwrap();
+    assert_eq!((stored.files, stored.postgres), (None, Some(postgres(false))));
     for bad in [
         put(None, None),
         put(Some(files()), Some(postgres(false))),
@@ -54,11 +54,11 @@ fn a_source_is_of_files_or_of_postgresql() {
         world.refused(ErrorKind::Invalid, bad);
     }
     assert_eq!(world.ok(put(Some(files()), None)), changed(true));
-    let kept = world.kv.source(&source()).unwrap().unwrap();
-    assert_eq!((kept.files, kept.postgres), (Some(files()), None));
+    let stored = world.kv.source(&source()).unwrap().unwrap();
+    assert_eq!((stored.files, stored.postgres), (Some(files()), None));
 }
 
-/// A source and its command as versions wrote them that knew no other than files.
+/// A source record as written by versions that supported only file sources.
 #[derive(Serialize)]
 struct Earlier {
     source: SourceRef,
@@ -78,7 +78,7 @@ struct Earlier {
 fn sources_of_an_earlier_version_are_of_files() {
     let mut world = World::new();
     world.ok(put(Some(files()), None));
-    let now = world.kv.source(&source()).unwrap().unwrap();
+    let current = world.kv.source(&source()).unwrap().unwrap();
     let Source {
         source,
         document,
@@ -91,7 +91,7 @@ fn sources_of_an_earlier_version_are_of_files() {
         active_job,
         open_session,
         ..
-    } = now.clone();
+    } = current.clone();
     let earlier = Earlier {
         source,
         document,
@@ -106,9 +106,9 @@ fn sources_of_an_earlier_version_are_of_files() {
         open_session,
     };
     let bytes = crate::kv::encode(&earlier).unwrap();
-    assert_eq!(crate::kv::decode::<Source>(&bytes).unwrap(), now);
-    // And files sources are written as before, so that equal entries go on making equal catalogs.
-    assert_eq!(crate::kv::encode(&now).unwrap(), bytes);
+    assert_eq!(crate::kv::decode::<Source>(&bytes).unwrap(), current);
+    // File sources are also encoded as before, so that the same entries still produce the same catalog.
+    assert_eq!(crate::kv::encode(&current).unwrap(), bytes);
 }
 
 #[test]

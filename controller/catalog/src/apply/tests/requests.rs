@@ -1,4 +1,4 @@
-//! Requests that are repeated, and the record of them.
+//! Tests of request deduplication and of the audit log.
 
 use super::*;
 use holdfast_net::audit;
@@ -10,9 +10,9 @@ fn requests_act_once_and_are_forgotten_after_a_day() {
     let request = Some(RequestId([1; 16]));
     let command = || create_job(9);
     let first = world.propose(alice.clone(), request, command());
-    // The node that serves the retry draws another job id.
-    let again = world.propose(alice.clone(), request, create_job(10));
-    assert_eq!(first, again);
+    // The node that serves the retry generates a different job ID.
+    let retry = world.propose(alice.clone(), request, create_job(10));
+    assert_eq!(first, retry);
     let bob = world.propose(Actor::Admin(name("bob")), request, command());
     assert!(matches!(bob, Reply::Refused(r) if r.kind == ErrorKind::Conflict));
     world.time += u64::try_from(limits::REQUEST_MEMORY.as_millis()).unwrap() + 1;
@@ -21,10 +21,10 @@ fn requests_act_once_and_are_forgotten_after_a_day() {
         Some(RequestId([2; 16])),
         Command::CancelJob { job: JobId([9; 16]) },
     );
-    let anew = world.propose(alice, request, command());
+    let after_expiry = world.propose(alice, request, command());
     assert!(
-        matches!(anew, Reply::Refused(_)),
-        "job 9 exists: it was asked anew, not remembered"
+        matches!(after_expiry, Reply::Refused(_)),
+        "the request was executed again, and job 9 already exists"
     );
 }
 
@@ -41,10 +41,10 @@ fn what_operators_do_is_audited_in_a_chain_refusals_too() {
         ("admin/alice", "ok")
     );
     records.reverse();
-    let mut before = [0; 32];
+    let mut previous_hash = [0; 32];
     for (sequence, record) in (1..).zip(&records) {
         assert_eq!(record.sequence, sequence);
-        assert_eq!(audit::chain(&before, record), record.hash);
-        before = record.hash;
+        assert_eq!(audit::chain(&previous_hash, record), record.hash);
+        previous_hash = record.hash;
     }
 }

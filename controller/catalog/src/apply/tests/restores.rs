@@ -1,4 +1,4 @@
-//! What a restore may ask for.
+//! Tests of the size limits of restore jobs.
 
 use super::*;
 use crate::model::RestoreSpec;
@@ -7,11 +7,11 @@ use crate::model::RestoreSpec;
 fn paths_are_bounded_in_number_and_length() {
     let mut world = World::new();
     let snapshot = world.commit(1);
-    let restore = |target: usize, number: usize, len: usize| {
+    let restore = |target_len: usize, path_count: usize, path_len: usize| {
         let spec = RestoreSpec {
             snapshot,
-            target: "/".repeat(target),
-            paths: vec!["p".repeat(len); number],
+            target: "/".repeat(target_len),
+            paths: vec!["p".repeat(path_len); path_count],
             in_place: false,
             numeric_owner: false,
             options: None,
@@ -23,8 +23,8 @@ fn paths_are_bounded_in_number_and_length() {
             agent: name("web1"),
         }
     };
-    for too_much in [restore(1, 1001, 1), restore(1, 2, 4097), restore(4097, 0, 0)] {
-        world.refused(ErrorKind::TooLarge, too_much);
+    for oversized in [restore(1, 1001, 1), restore(1, 2, 4097), restore(4097, 0, 0)] {
+        world.refused(ErrorKind::TooLarge, oversized);
     }
     world.ok(restore(4096, 1000, 4096));
 }

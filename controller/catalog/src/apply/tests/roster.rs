@@ -1,4 +1,5 @@
-//! The rules that keep a cluster from losing data, each against the order of events that it prevents.
+//! Tests of the roster rules that keep a cluster from losing data. Each test replays a sequence of events that a rule
+//! guards against.
 
 use super::*;
 use crate::model::{Peer, PendingRoot, Roster, RosterChange, SiteChange};
@@ -21,7 +22,7 @@ fn cluster() -> (World, SessionId, u64) {
     cluster_with(None)
 }
 
-/// The same, optionally with one node as a witness. Node N is at site `siteN`.
+/// Like `cluster`, optionally with one node as a witness. Node N is at site `siteN`.
 fn cluster_with(witness: Option<u64>) -> (World, SessionId, u64) {
     let mut world = World::new();
     world.ok(Command::Roster(RosterChange::Form {
@@ -79,6 +80,7 @@ impl World {
         self.ok(Command::Roster(RosterChange::Filled { id, index }));
     }
 
+    /// Sets the members that hold the objects of subsequent proposals.
     fn held_by(&mut self, holders: &[u64]) -> &mut Self {
         self.replication.holders = holders.iter().copied().collect();
         self

@@ -1,4 +1,4 @@
-//! What is remembered of test restores.
+//! Tests of how test restores are validated and their verdicts recorded.
 
 use super::*;
 use crate::model::{
@@ -51,7 +51,7 @@ fn report(verdict: Verdict, findings: u64) -> TestReport {
     }
 }
 
-/// A world with a visible snapshot of a PostgreSQL source.
+/// A catalog with a visible snapshot of a PostgreSQL source.
 pub(super) fn world() -> (World, SnapshotId) {
     let mut world = World::new();
     let snapshot = world.commit(1);
@@ -71,7 +71,7 @@ pub(super) fn world() -> (World, SnapshotId) {
     (world, snapshot)
 }
 
-/// Runs a job to that end.
+/// Runs a test restore job that finishes with the given state and report.
 fn run(world: &mut World, job: u8, snapshot: SnapshotId, state: JobState, test: Option<TestReport>) -> Job {
     world.ok(test_restore(job, spec(snapshot)));
     let id = JobId([job; 16]);
@@ -95,6 +95,7 @@ fn run(world: &mut World, job: u8, snapshot: SnapshotId, state: JobState, test: 
     world.kv.job(id).unwrap().unwrap()
 }
 
+/// Returns the last test summaries of the snapshot and of the source.
 fn remembered(world: &World, snapshot: SnapshotId) -> (Option<TestSummary>, Option<TestSummary>) {
     let snapshot = world.kv.snapshot(snapshot).unwrap().unwrap();
     let source = world.kv.source(&source()).unwrap().unwrap();
@@ -105,17 +106,23 @@ fn remembered(world: &World, snapshot: SnapshotId) -> (Option<TestSummary>, Opti
 fn a_verdict_is_remembered_by_snapshot_and_source() {
     let (mut world, snapshot) = world();
     assert_eq!(remembered(&world, snapshot), (None, None));
-    let found = report(Verdict::Findings, 2);
-    let job = run(&mut world, 2, snapshot, JobState::Succeeded, Some(found.clone()));
-    assert_eq!(job.outcome.unwrap().test.as_deref(), Some(&found));
-    let (of_snapshot, of_source) = remembered(&world, snapshot);
-    let summary = of_snapshot.unwrap();
-    assert_eq!(Some(&summary), of_source.as_ref());
+    let with_findings = report(Verdict::Findings, 2);
+    let job = run(
+        &mut world,
+        2,
+        snapshot,
+        JobState::Succeeded,
+        Some(with_findings.clone()),
+    );
+    assert_eq!(job.outcome.unwrap().test.as_deref(), Some(&with_findings));
+    let (snapshot_test, source_test) = remembered(&world, snapshot);
+    let summary = snapshot_test.unwrap();
+    assert_eq!(Some(&summary), source_test.as_ref());
     assert_eq!((summary.verdict, summary.findings), (Verdict::Findings, 2));
     assert_eq!((summary.job, summary.duration_ms), (JobId([2; 16]), 60));
     assert_eq!(summary.not_run, ["amcheck"]);
 
-    // One that came to no verdict says nothing of the snapshot.
+    // A job that reaches no verdict leaves the snapshot's summary unchanged.
     run(&mut world, 3, snapshot, JobState::Failed, None);
     assert_eq!(remembered(&world, snapshot).0, Some(summary));
     run(
@@ -125,9 +132,9 @@ fn a_verdict_is_remembered_by_snapshot_and_source() {
         JobState::Failed,
         Some(report(Verdict::Failed, 1)),
     );
-    let (of_snapshot, of_source) = remembered(&world, snapshot);
-    assert_eq!(of_snapshot.unwrap().verdict, Verdict::Failed);
-    assert_eq!(of_source.unwrap().job, JobId([4; 16]));
+    let (snapshot_test, source_test) = remembered(&world, snapshot);
+    assert_eq!(snapshot_test.unwrap().verdict, Verdict::Failed);
+    assert_eq!(source_test.unwrap().job, JobId([4; 16]));
 }
 
 #[test]
@@ -159,19 +166,22 @@ fn what_cannot_be_tried_is_refused() {
 
 #[test]
 fn records_of_earlier_versions_have_no_test() {
-    /// The last fields of a record before there were test restores.
+    /// A record as it was encoded before test restores existed.
     #[derive(Serialize)]
     struct Earlier<T: Serialize> {
         #[serde(flatten)]
         record: T,
     }
     let (world, snapshot) = world();
-    let kept = world.kv.snapshot(snapshot).unwrap().unwrap();
-    let bytes = crate::kv::encode(&Earlier { record: kept.clone() }).unwrap();
+    let stored = world.kv.snapshot(snapshot).unwrap().unwrap();
+    let bytes = crate::kv::encode(&Earlier {
+        record: stored.clone(),
+    })
+    .unwrap();
     assert!(!bytes.windows(9).any(|window| window == b"last_test"));
-    assert_eq!(crate::kv::decode::<Snapshot>(&bytes).unwrap(), kept);
-    let kept = world.kv.source(&source()).unwrap().unwrap();
-    let bytes = crate::kv::encode(&kept).unwrap();
+    assert_eq!(crate::kv::decode::<Snapshot>(&bytes).unwrap(), stored);
+    let stored = world.kv.source(&source()).unwrap().unwrap();
+    let bytes = crate::kv::encode(&stored).unwrap();
     assert!(!bytes.windows(9).any(|window| window == b"last_test"));
-    assert_eq!(crate::kv::decode::<Source>(&bytes).unwrap(), kept);
+    assert_eq!(crate::kv::decode::<Source>(&bytes).unwrap(), stored);
 }

@@ -1,4 +1,4 @@
-//! How long join tokens are kept.
+//! Tests the removal of expired join tokens.
 
 use super::*;
 
@@ -19,13 +19,14 @@ fn tokens_go_when_their_time_is_over() {
     };
     create(&mut world, 2, 1000);
     create(&mut world, 3, 5 * HOUR);
-    let kept = |world: &World| [1, 2, 3].map(|token: u8| world.kv.token(&[token; 32]).unwrap().is_some());
-    assert_eq!(kept(&world), [true, true, true]);
+    let tokens_exist =
+        |world: &World| [1, 2, 3].map(|token: u8| world.kv.token(&[token; 32]).unwrap().is_some());
+    assert_eq!(tokens_exist(&world), [true, true, true]);
     world.time += HOUR;
-    // Whatever comes next: the used one and the one that nobody used are gone.
+    // Any entry, even a refused one, removes the expired tokens, whether they were used or not.
     assert!(matches!(world.system(use_token(1)), Reply::Refused(_)));
-    assert_eq!(kept(&world), [false, false, true]);
+    assert_eq!(tokens_exist(&world), [false, false, true]);
     world.time += 5 * HOUR;
     assert!(matches!(world.system(use_token(3)), Reply::Refused(_)));
-    assert_eq!(kept(&world), [false, false, false]);
+    assert_eq!(tokens_exist(&world), [false, false, false]);
 }

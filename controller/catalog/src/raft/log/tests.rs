@@ -1,4 +1,4 @@
-//! Faults in the log: whatever happens to its files, it gives an error or a clean prefix.
+//! Fault tests of the Raft log: any damage to its files yields an error or a valid prefix of the entries.
 
 use super::*;
 use crate::{Actor, Command, Proposal};
@@ -45,7 +45,7 @@ fn same(a: &[Entry], b: &[Entry]) -> bool {
     encoded(a) == encoded(b)
 }
 
-/// A log of several frames and segments, with an overruled end; and what it holds.
+/// Writes a log with several frames and segments, including a truncation, and returns its entries.
 fn sample(dir: &Path) -> Vec<Entry> {
     let mut log = Log::open_with(dir, 400).unwrap();
     let mut all = Vec::new();
@@ -113,12 +113,12 @@ fn a_log_cut_at_any_byte_of_its_last_segment_is_a_clean_prefix() {
     let dir = tempfile::tempdir().unwrap();
     let all = sample(dir.path());
     let last = segment_path(dir.path(), *segment_numbers(dir.path()).unwrap().last().unwrap());
-    let whole = std::fs::read(&last).unwrap();
-    for cut in 0..whole.len() {
-        std::fs::write(&last, &whole[..cut]).unwrap();
+    let original = std::fs::read(&last).unwrap();
+    for cut in 0..original.len() {
+        std::fs::write(&last, &original[..cut]).unwrap();
         let mut log = Log::open_with(dir.path(), 400).unwrap();
         let found = read_all(&log).unwrap();
-        // An overruling frame that is cut brings back what it overruled, which was never acknowledged as gone.
+        // Cutting off a void frame restores the entries that it voided. Their removal was never acknowledged.
         let is_prefix = found.len() <= all.len() && same(&found, &all[..found.len()]);
         assert!(
             is_prefix || found.iter().all(|e| e.log_id.leader_id.term == 1),
@@ -129,7 +129,7 @@ fn a_log_cut_at_any_byte_of_its_last_segment_is_a_clean_prefix() {
         drop(log);
         let log = Log::open_with(dir.path(), 400).unwrap();
         assert_eq!(log.last(), Some(log_id(9, next)), "cut at {cut}");
-        // Back to how it was, for the next cut.
+        // Restore the original set of segments for the next cut.
         for number in segment_numbers(dir.path()).unwrap() {
             if segment_path(dir.path(), number) > last {
                 std::fs::remove_file(segment_path(dir.path(), number)).unwrap();
@@ -143,10 +143,10 @@ fn a_log_cut_in_an_earlier_segment_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     sample(dir.path());
     let first = segment_path(dir.path(), segment_numbers(dir.path()).unwrap()[0]);
-    let whole = std::fs::read(&first).unwrap();
-    for cut in 0..whole.len() {
-        std::fs::write(&first, &whole[..cut]).unwrap();
-        // At the very end of its header the segment is only empty: then the entries behind it miss theirs.
+    let original = std::fs::read(&first).unwrap();
+    for cut in 0..original.len() {
+        std::fs::write(&first, &original[..cut]).unwrap();
+        // A cut right after the header leaves a valid empty segment, but then later entries lack their predecessors.
         assert!(Log::open_with(dir.path(), 400).is_err(), "cut at {cut}");
     }
     std::fs::remove_file(&first).unwrap();
@@ -162,9 +162,9 @@ fn any_flipped_bit_is_an_error_or_leaves_a_clean_prefix() {
     let all = sample(dir.path());
     for number in segment_numbers(dir.path()).unwrap() {
         let path = segment_path(dir.path(), number);
-        let whole = std::fs::read(&path).unwrap();
-        for at in 0..whole.len() {
-            let mut bytes = whole.clone();
+        let original = std::fs::read(&path).unwrap();
+        for at in 0..original.len() {
+            let mut bytes = original.clone();
             bytes[at] ^= 1 << (at % 8);
             std::fs::write(&path, &bytes).unwrap();
             if let Ok(log) = Log::open_with(dir.path(), 400) {
@@ -174,8 +174,8 @@ fn any_flipped_bit_is_an_error_or_leaves_a_clean_prefix() {
                     "byte {at} of segment {number}"
                 );
             }
-            // Opening may have cut the end off.
-            std::fs::write(&path, &whole).unwrap();
+            // Opening the log may have truncated the segment.
+            std::fs::write(&path, &original).unwrap();
         }
     }
 }
@@ -200,16 +200,16 @@ fn small_files_are_refused_when_damaged() {
     let vote = crate::raft::types::Vote::new(7, 3);
     write_small(&path, &vote).unwrap();
     assert_eq!(read_small::<crate::raft::types::Vote>(&path).unwrap(), Some(vote));
-    let whole = std::fs::read(&path).unwrap();
-    for at in 0..whole.len() {
-        let mut bytes = whole.clone();
+    let original = std::fs::read(&path).unwrap();
+    for at in 0..original.len() {
+        let mut bytes = original.clone();
         bytes[at] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
         match read_small::<crate::raft::types::Vote>(&path) {
             Err(Error::Corrupt { .. }) => {}
             other => panic!("byte {at}: {other:?}"),
         }
-        std::fs::write(&path, &whole[..at]).unwrap();
+        std::fs::write(&path, &original[..at]).unwrap();
         assert!(
             read_small::<crate::raft::types::Vote>(&path).is_err(),
             "cut at {at}"
@@ -220,7 +220,7 @@ fn small_files_are_refused_when_damaged() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Random work and restarts, against a plain list.
+    /// Compares random operations and restarts with an in-memory model.
     #[test]
     fn behaves_like_a_list(steps in proptest::collection::vec((0_u8..5, 1_u64..6), 1..40)) {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! openraft's own suite, and what must hold beyond it: rebuilding, installing, refusing damage.
+//! Runs openraft's storage test suite, and tests rebuilding the catalog, installing snapshots and rejecting damaged
+//! ones.
 
 use super::*;
 use crate::{
@@ -62,7 +63,7 @@ fn meta_record() -> Meta {
     }
 }
 
-/// Entries 1..=n: founding, then vaults with long key objects.
+/// Entries 1..=n: the cluster's initialisation, then vaults with long key objects.
 fn entries(n: u64) -> Vec<Entry> {
     (1..=n)
         .map(|index| match index {
@@ -95,18 +96,18 @@ async fn a_catalog_that_is_gone_or_damaged_is_rebuilt_from_its_snapshot() {
         machine.apply(vec![entry(9, Command::GcBegin)]).await.unwrap();
         (machine.store.index_and_hash(), at_snapshot)
     };
-    // Well: nothing is rebuilt.
+    // An intact catalog is not rebuilt.
     assert_eq!(open(&dir).store.index_and_hash(), expected);
-    // Gone.
+    // The catalog is missing.
     std::fs::remove_dir_all(dir.path().join("catalog")).unwrap();
     {
         let mut machine = open(&dir);
         assert_eq!(machine.store.index_and_hash(), at_snapshot);
-        // The log gives the rest.
+        // Later entries are replayed from the log.
         machine.apply(vec![entry(9, Command::GcBegin)]).await.unwrap();
         assert_eq!(machine.store.index_and_hash(), expected);
     }
-    // Damaged: every file of it.
+    // Every file of the catalog is damaged.
     for item in std::fs::read_dir(dir.path().join("catalog")).unwrap() {
         let path = item.unwrap().path();
         if path.is_file() {
@@ -150,13 +151,16 @@ async fn a_damaged_snapshot_is_refused_and_leaves_the_catalog_alone() {
     let mut leader = open(&from);
     leader.apply(entries(4)).await.unwrap();
     let snapshot = leader.build_snapshot().await.unwrap();
-    let whole = std::fs::read(&snapshot.snapshot.path).unwrap();
+    let original = std::fs::read(&snapshot.snapshot.path).unwrap();
     let mut follower = open(&to);
     follower.apply(entries(3)).await.unwrap();
     let before = follower.store.index_and_hash();
     let path = to.path().join("received");
-    for at in (0..whole.len()).step_by(61).chain(whole.len() - 40..whole.len()) {
-        let mut bytes = whole.clone();
+    for at in (0..original.len())
+        .step_by(61)
+        .chain(original.len() - 40..original.len())
+    {
+        let mut bytes = original.clone();
         bytes[at] ^= 1 << (at % 8);
         std::fs::write(&path, &bytes).unwrap();
         let received = Box::new(SnapshotFile { path: path.clone() });
@@ -164,7 +168,7 @@ async fn a_damaged_snapshot_is_refused_and_leaves_the_catalog_alone() {
             follower.install_snapshot(&snapshot.meta, received).await.is_err(),
             "byte {at}"
         );
-        std::fs::write(&path, &whole[..at]).unwrap();
+        std::fs::write(&path, &original[..at]).unwrap();
         let received = Box::new(SnapshotFile { path: path.clone() });
         assert!(
             follower.install_snapshot(&snapshot.meta, received).await.is_err(),

@@ -1,4 +1,4 @@
-//! A whole node on disk: founding, restarting, purging, retrying.
+//! Tests of a complete node with on-disk state: founding a cluster, restarts, log purges and retried requests.
 
 use super::*;
 use crate::{Reply, model::FilesSpec};
@@ -66,13 +66,13 @@ async fn founds_restarts_and_remembers() {
     let now = node.catalog().now();
     node.shutdown().await;
 
-    // The wall clock was set back meanwhile.
+    // Restart with the wall clock set back.
     let node = start(dir.path(), SNAPSHOT_LOG_BYTES, 5).await;
     assert!(node.catalog().now() >= now, "catalog time went back");
     let view = node.catalog().read().await.unwrap();
     assert_eq!(view.vaults().unwrap().len(), 1);
     assert_eq!(view.hash().1, hash.1);
-    // The answer was lost; the retry gets it and acts no second time.
+    // A retry after a lost reply gets the same reply and has no second effect.
     let again = node
         .catalog()
         .propose(alice(), Some(request), put_vault(1))
@@ -88,7 +88,7 @@ async fn founds_restarts_and_remembers() {
     assert_eq!(
         node.catalog().view().audit(None, 10).unwrap().items.len(),
         2,
-        "founding and the vault, once"
+        "one audit record each for the founding and the vault"
     );
     node.shutdown().await;
 }
@@ -132,7 +132,7 @@ async fn snapshots_follow_the_bytes_of_the_log_and_purge_it_and_state_survives()
     let (_, hash) = view.hash();
     drop(view);
     node.shutdown().await;
-    // Without sled, all comes back from snapshot and log.
+    // Without the sled database, the catalog is rebuilt from the snapshot and the log.
     std::fs::remove_dir_all(dir.path().join("catalog")).unwrap();
     let node = start(dir.path(), 100_000, 0).await;
     let view = node.catalog().read().await.unwrap();
@@ -171,15 +171,15 @@ async fn refusals_come_back_as_errors_and_waiters_see_applied_entries() {
         .unwrap()
         .unwrap();
     assert!(node.catalog().view().applied_index() >= index);
-    // Proposals side by side share syncs and all come through.
-    let many: Vec<_> = (10..60)
+    // Concurrent proposals share syncs, and all succeed.
+    let tasks: Vec<_> = (10..60)
         .map(|n| {
             let catalog = node.catalog().clone();
             tokio::spawn(async move { catalog.propose(alice(), None, put_vault(n)).await })
         })
         .collect();
-    for one in many {
-        one.await.unwrap().unwrap();
+    for task in tasks {
+        task.await.unwrap().unwrap();
     }
     assert_eq!(node.catalog().read().await.unwrap().vaults().unwrap().len(), 51);
     node.shutdown().await;
@@ -222,7 +222,7 @@ async fn a_panic_of_the_core_is_a_failure_and_a_shutdown_is_not() {
     for is_panic in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let mut node = start(dir.path(), SNAPSHOT_LOG_BYTES, 0).await;
-        // It would abort this process.
+        // Stop the failure watcher, which would abort this process.
         node.tasks[1].abort();
         let _ = (&mut node.tasks[1]).await;
         let raft = node.catalog().raft();
