@@ -1,4 +1,4 @@
-//! The command line, as clap reads it.
+//! The clap definition of the `holdfastctl` command line.
 
 pub(crate) mod access;
 mod audit;
@@ -62,7 +62,7 @@ use std::{ffi::OsString, path::PathBuf, time::Duration};
 #[command(name = "holdfastctl", version, max_term_width = 100, after_help = examples::OVERVIEW)]
 pub(crate) struct Cli {
     /// Directory with the administrator's context and keys [default: ~/.config/holdfast].
-    // Not as a path, which clap takes for missing where it is empty.
+    // Parsed as an `OsString`, because clap treats an empty path as a missing value.
     #[arg(
         long,
         env = "HOLDFAST_CONFIG_DIR",
@@ -555,6 +555,7 @@ pub(crate) enum AdminCommand {
     Renew(RenewArgs),
 }
 
+/// Parses a role for which a join token can be created.
 fn joinable(text: &str) -> Result<Role, String> {
     match text.parse() {
         Ok(Role::Admin | Role::User) | Err(_) => Err("use agent or controller".into()),
@@ -562,16 +563,13 @@ fn joinable(text: &str) -> Result<Role, String> {
     }
 }
 
-/// Reads `90s`, `15m`, `2h` or `1d`.
+/// Parses a duration such as `90s`, `15m`, `2h` or `1d`.
 fn duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("{text:?} is not a valid duration; use a value such as 15m, 2h or 1d");
-    let duration = Duration::from_millis(holdfast_policy::millis(text).ok_or_else(bad)?);
-    let most = holdfast_core::limits::TOKEN_TTL_MAX;
-    if duration.as_secs() == 0 || duration > most {
-        return Err(format!(
-            "must be between 1s and {}d",
-            most.as_secs() / (24 * 3600)
-        ));
+    let invalid = || format!("{text:?} is not a valid duration; use a value such as 15m, 2h or 1d");
+    let duration = Duration::from_millis(holdfast_policy::millis(text).ok_or_else(invalid)?);
+    let max = holdfast_core::limits::TOKEN_TTL_MAX;
+    if duration.as_secs() == 0 || duration > max {
+        return Err(format!("must be between 1s and {}d", max.as_secs() / (24 * 3600)));
     }
     Ok(duration)
 }

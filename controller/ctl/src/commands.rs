@@ -1,4 +1,4 @@
-//! One file per command; each reads as what the command does.
+//! Dispatches the parsed command line to the module that implements the command.
 
 pub(crate) mod access;
 pub(crate) mod apply;

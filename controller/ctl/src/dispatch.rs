@@ -23,13 +23,13 @@ use crate::{
 use holdfast_core::SourceRef;
 use std::path::PathBuf;
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
     let Cli {
         config_dir, command, ..
     } = cli;
     match command {
-        // Those that must work without a cluster.
+        // Commands that must work without a cluster.
         Command::Init(args) => init::run(context::directory(config_dir)?, &args),
         Command::Setup(args) => setup::run(context::directory(config_dir)?, &args).await,
         Command::Admin(AdminCommand::Renew(args)) => {
@@ -116,11 +116,11 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             group: None,
         }) => {
             let source = source.ok_or_else(|| crate::error::invalid("a source or --group is required"))?;
-            let wanted = backup::Wanted { source, agent };
-            backup::run(&connect(config_dir).await?, &wanted, wait, output.output).await
+            let request = backup::Wanted { source, agent };
+            backup::run(&connect(config_dir).await?, &request, wait, output.output).await
         }
         Command::Restore(args) if args.group => restore::group::run(&connect(config_dir).await?, args).await,
-        // What is written wrong is said before anyone is asked.
+        // `locate` reports a syntax error before it contacts the cluster.
         Command::Restore(mut args) => {
             let (cluster, address) = locate(config_dir, &args.source).await?;
             if logs::is_log_source(&cluster, &address.source).await {
@@ -193,8 +193,8 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             stores::protect(&connect(config_dir).await?, &args).await
         }
         Command::Snapshot(SnapshotCommand::Release { snapshot, output }) => {
-            let none = snapshot::Hold::default();
-            snapshot::hold(&connect(config_dir).await?, &snapshot, &none, output.output).await
+            let no_hold = snapshot::Hold::default();
+            snapshot::hold(&connect(config_dir).await?, &snapshot, &no_hold, output.output).await
         }
         Command::Retention(RetentionCommand::Plan { source, output }) => {
             retention::plan(&connect(config_dir).await?, &source, output.output).await

@@ -1,4 +1,4 @@
-//! YAML documents: what `apply`, `diff` and `delete` work on.
+//! The YAML documents that `apply`, `diff` and `delete` read, and the `Source` document in particular.
 
 mod bounds;
 mod input;
@@ -19,11 +19,11 @@ use limits::Limits;
 use postgres::Postgres;
 use serde::{Deserialize, Serialize};
 
-/// Largest file of documents.
+/// Maximum size of a document file, in bytes.
 pub(crate) const FILE_MAX: usize = 1024 * 1024;
-/// Most roots or patterns of one source.
+/// Maximum number of roots, and of patterns, in one source.
 const LIST_MAX: usize = 256;
-/// Longest path or pattern: PATH_MAX.
+/// Maximum length of a path or pattern, equal to `PATH_MAX`.
 const TEXT_MAX: usize = 4096;
 /// The accepted delays of `on_change`.
 const ON_CHANGE_MS: std::ops::RangeInclusive<u64> = 1000..=3_600_000;
@@ -35,22 +35,22 @@ pub struct SourceDocument {
     kind: Kind,
     /// `agent/name`.
     pub name: SourceRef,
-    /// A file source's settings; may also stand below `spec`.
+    /// A file source's settings. These and the settings of the other kinds may also be written under `spec`.
     #[serde(skip_serializing_if = "Option::is_none")]
     files: Option<Files>,
     /// A command source, instead of `files`.
     #[serde(skip_serializing_if = "Option::is_none")]
     command: Option<command::Settings>,
-    /// A PostgreSQL source's settings, instead of `files`; likewise.
+    /// A PostgreSQL source's settings, instead of `files`.
     #[serde(skip_serializing_if = "Option::is_none")]
     postgres: Option<Postgres>,
-    /// A Redis source's settings; likewise.
+    /// A Redis source's settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     redis: Option<holdfast_redis::Settings>,
     /// A PostgreSQL dump source's settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     postgres_dump: Option<holdfast_dump::Settings>,
-    /// A Git source's settings; likewise.
+    /// A Git source's settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     git: Option<holdfast_restore::git::Settings>,
     /// A Kubernetes source's settings.
@@ -59,10 +59,11 @@ pub struct SourceDocument {
     /// A log source's settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     logs: Option<holdfast_logs::Settings>,
-    /// Resource limits for its jobs.
+    /// Resource limits for the source's jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
-    /// By which policy it is backed up, or `none`. Left out: a new source gets `standard`, another one keeps what it has.
+    /// The source's policy, or `none`. If omitted, a new source gets `standard` and an existing source keeps its
+    /// policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     policy: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -113,7 +114,7 @@ struct Files {
     on_change: Option<String>,
 }
 
-/// What a source protects, in the form of the wire.
+/// A source's kind and settings, in wire format.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SourceSpec {
     /// Directories and files.
@@ -124,7 +125,7 @@ pub enum SourceSpec {
     Other(v1::SourceSpec),
 }
 
-/// The same as it is written.
+/// A source's kind and settings, borrowed from the document.
 enum Protected<'d> {
     Command(&'d command::Settings),
     Files(&'d Files),
@@ -137,37 +138,38 @@ enum Protected<'d> {
 }
 
 impl SourceDocument {
+    /// Returns the settings of the one source kind that the document must specify.
     fn protected(&self) -> Result<Protected<'_>> {
-        let below = self.spec.as_ref();
+        let nested = self.spec.as_ref();
         let all = [
             self.command.as_ref().map(Protected::Command),
-            below
+            nested
                 .and_then(|spec| spec.command.as_ref())
                 .map(Protected::Command),
             self.files.as_ref().map(Protected::Files),
             self.postgres.as_ref().map(Protected::Postgres),
-            below.and_then(|spec| spec.files.as_ref()).map(Protected::Files),
-            below
+            nested.and_then(|spec| spec.files.as_ref()).map(Protected::Files),
+            nested
                 .and_then(|spec| spec.postgres.as_ref())
                 .map(Protected::Postgres),
             self.postgres_dump.as_ref().map(Protected::PostgresDump),
-            below
+            nested
                 .and_then(|spec| spec.postgres_dump.as_ref())
                 .map(Protected::PostgresDump),
             self.redis.as_ref().map(Protected::Redis),
-            below.and_then(|spec| spec.redis.as_ref()).map(Protected::Redis),
+            nested.and_then(|spec| spec.redis.as_ref()).map(Protected::Redis),
             self.git.as_ref().map(Protected::Git),
-            below.and_then(|spec| spec.git.as_ref()).map(Protected::Git),
+            nested.and_then(|spec| spec.git.as_ref()).map(Protected::Git),
             self.kubernetes.as_ref().map(Protected::Kubernetes),
-            below
+            nested
                 .and_then(|spec| spec.kubernetes.as_ref())
                 .map(Protected::Kubernetes),
             self.logs.as_ref().map(Protected::Logs),
-            below.and_then(|spec| spec.logs.as_ref()).map(Protected::Logs),
+            nested.and_then(|spec| spec.logs.as_ref()).map(Protected::Logs),
         ];
         let mut found = all.into_iter().flatten();
         match (found.next(), found.next()) {
-            (Some(protected), None) => Ok(protected),
+            (Some(settings), None) => Ok(settings),
             (None, _) => Err(
                 invalid(format!("source {}: one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes`, `logs` and `command` is required", self.name)).with_hint(
                     "add, for example, `files: {roots: [/srv/uploads]}`, `postgres: {}` or `redis: {}`",
@@ -181,10 +183,10 @@ impl SourceDocument {
         }
     }
 
-    /// The settings in the form of the wire.
+    /// Returns the settings in wire format.
     ///
     /// # Errors
-    /// `Invalid` when they are missing or there twice.
+    /// `Invalid` if the settings are missing or given more than once.
     pub fn spec(&self) -> Result<SourceSpec> {
         Ok(match self.protected()? {
             Protected::Command(settings) => SourceSpec::Other(v1::SourceSpec {
@@ -244,7 +246,7 @@ impl SourceDocument {
         })
     }
 
-    /// The policy in the form of the wire.
+    /// Returns the policy name in wire format, which is empty if the policy is omitted.
     #[must_use]
     pub fn wire_policy(&self) -> String {
         self.policy.as_ref().map(ToString::to_string).unwrap_or_default()
@@ -259,30 +261,30 @@ impl SourceDocument {
                 "source {}: `limits` is set both at the top level and under `spec`",
                 self.name
             ))),
-            (alone, below) => Ok(alone.or(below)),
+            (top_level, nested) => Ok(top_level.or(nested)),
         }
     }
 
-    /// The limits in the form of the wire; none when there are none.
+    /// Returns the limits in wire format, or `None` if no limit is set.
     ///
     /// # Errors
-    /// `Invalid` when one is out of its bounds or they are there twice.
+    /// `Invalid` if a limit is out of range or `limits` is given twice.
     pub fn wire_limits(&self) -> Result<Option<v1::Limits>> {
         let Some(limits) = self.limits()? else {
             return Ok(None);
         };
         let limits = limits
             .host_limits()
-            .map_err(|why| invalid(format!("source {}: limits: {why}", self.name)))?;
+            .map_err(|error| invalid(format!("source {}: limits: {error}", self.name)))?;
         Ok((!limits.is_none()).then(|| host_limits::to_wire(&limits)))
     }
 
-    /// The same document in the one form that all ways of writing it have.
+    /// Returns the canonical form of the document, which is the same for all equivalent ways of writing it.
     ///
     /// # Errors
-    /// As [`Self::spec`].
+    /// Same as [`Self::spec`].
     pub(crate) fn normal(&self) -> Result<Self> {
-        let mut normal = Self {
+        let mut canonical = Self {
             kind: self.kind,
             name: self.name.clone(),
             command: None,
@@ -298,38 +300,38 @@ impl SourceDocument {
             spec: None,
         };
         match self.protected()? {
-            Protected::Command(settings) => normal.command = Some(settings.clone()),
-            Protected::Files(files) => normal.files = Some(files.clone()),
-            Protected::Postgres(postgres) => normal.postgres = Some(postgres.normal(&self.name)),
-            Protected::PostgresDump(settings) => normal.postgres_dump = Some(settings.clone()),
-            Protected::Redis(settings) => normal.redis = Some(settings.clone()),
-            Protected::Git(settings) => normal.git = Some(settings.clone()),
-            Protected::Kubernetes(settings) => normal.kubernetes = Some(settings.clone()),
-            Protected::Logs(settings) => normal.logs = Some(settings.clone()),
+            Protected::Command(settings) => canonical.command = Some(settings.clone()),
+            Protected::Files(files) => canonical.files = Some(files.clone()),
+            Protected::Postgres(postgres) => canonical.postgres = Some(postgres.normal(&self.name)),
+            Protected::PostgresDump(settings) => canonical.postgres_dump = Some(settings.clone()),
+            Protected::Redis(settings) => canonical.redis = Some(settings.clone()),
+            Protected::Git(settings) => canonical.git = Some(settings.clone()),
+            Protected::Kubernetes(settings) => canonical.kubernetes = Some(settings.clone()),
+            Protected::Logs(settings) => canonical.logs = Some(settings.clone()),
         }
-        Ok(normal)
+        Ok(canonical)
     }
 
-    /// The one JSON form that the catalog keeps, whichever way the document was written.
+    /// Returns the canonical JSON form that the catalog stores.
     ///
     /// # Errors
-    /// As [`Self::spec`].
+    /// Same as [`Self::spec`].
     pub fn to_json(&self) -> Result<String> {
         serde_json::to_string(&self.normal()?).map_err(lift_display)
     }
 
-    /// Reads [`SourceDocument::to_json`].
+    /// Parses the output of [`SourceDocument::to_json`].
     ///
     /// # Errors
-    /// `Invalid` with the place in the text.
+    /// `Invalid`, with the position of the error.
     pub fn from_json(text: &str) -> Result<Self> {
         serde_json::from_str(text).map_err(lift_display)
     }
 
-    /// The document as people write it.
+    /// Returns the canonical form of the document as YAML.
     ///
     /// # Errors
-    /// As [`Self::spec`].
+    /// Same as [`Self::spec`].
     pub fn to_yaml(&self) -> Result<String> {
         serde_norway::to_string(&self.normal()?).map_err(lift_display)
     }
@@ -341,7 +343,7 @@ impl SourceDocument {
         if let Protected::Git(settings) = self.protected()? {
             settings
                 .check()
-                .map_err(|why| invalid(format!("source {}: {why}", self.name)))?;
+                .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
         }
         if let Protected::Kubernetes(settings) = self.protected()? {
             settings
@@ -351,7 +353,7 @@ impl SourceDocument {
         if let Protected::Logs(settings) = self.protected()? {
             settings
                 .check()
-                .map_err(|why| invalid(format!("source {}: {why}", self.name)))?;
+                .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
         }
         self.wire_limits().map(|_| ())
     }
@@ -363,28 +365,28 @@ impl SourceDocument {
             cross_mounts: _,
             on_change,
         } = files;
-        let bad = |why: String| Err(invalid(format!("source {}: {why}", self.name)));
+        let reject = |reason: String| Err(invalid(format!("source {}: {reason}", self.name)));
         let is_delay =
             |text: &str| holdfast_policy::millis(text).is_some_and(|ms| ON_CHANGE_MS.contains(&ms));
         if !on_change.as_deref().is_none_or(is_delay) {
-            return bad("`on_change` must be a duration from 1s to 1h, for example 10s".into());
+            return reject("`on_change` must be a duration from 1s to 1h, for example 10s".into());
         }
         if roots.is_empty() {
-            return bad("`roots` is empty; specify at least one directory or file".into());
+            return reject("`roots` is empty; specify at least one directory or file".into());
         }
         if roots.len() > LIST_MAX || exclude.len() > LIST_MAX {
-            return bad(format!("more than {LIST_MAX} roots or patterns"));
+            return reject(format!("more than {LIST_MAX} roots or patterns"));
         }
         for root in roots {
             if !root.starts_with('/') || root.len() > TEXT_MAX || root.contains('\0') {
-                return bad(format!("root {root:?} is not an absolute path"));
+                return reject(format!("root {root:?} is not an absolute path"));
             }
             if root.split('/').any(|part| part == ".." || part == ".") {
-                return bad(format!("root {root:?} contains `.` or `..`"));
+                return reject(format!("root {root:?} contains `.` or `..`"));
             }
         }
         if let Some((root, outer)) = overlap(roots) {
-            return bad(format!(
+            return reject(format!(
                 "root {root:?} is inside root {outer:?}, which already includes it; remove it, and if another \
                  file system is mounted there, define a separate source or set `cross_mounts: true`"
             ));
@@ -393,15 +395,16 @@ impl SourceDocument {
             .iter()
             .find(|pattern| pattern.is_empty() || pattern.len() > TEXT_MAX)
         {
-            Some(pattern) => bad(format!("{pattern:?} is not a valid pattern")),
+            Some(pattern) => reject(format!("{pattern:?} is not a valid pattern")),
             None => Ok(()),
         }
     }
 }
 
-/// A root that lies within another one, or is the same, and that one.
+/// Finds a root that is inside another root or equal to it. Returns `(inner, outer)`.
 fn overlap(roots: &[String]) -> Option<(&str, &str)> {
-    // By names, since `/srv//a` is `/srv/a`. In their order the first of what lies within a root follows it at once.
+    // Compare by components, since `/srv//a` equals `/srv/a`. After sorting, a root's first descendant follows it
+    // directly.
     let mut sorted: Vec<(Vec<&str>, &str)> = roots
         .iter()
         .map(|root| {
@@ -411,7 +414,7 @@ fn overlap(roots: &[String]) -> Option<(&str, &str)> {
         .collect();
     sorted.sort();
     sorted.windows(2).find_map(|pair| match pair {
-        [(outer, above), (names, root)] if names.starts_with(outer) => Some((*root, *above)),
+        [(outer, outer_root), (names, root)] if names.starts_with(outer) => Some((*root, *outer_root)),
         _ => None,
     })
 }
@@ -431,7 +434,7 @@ mod tests {
         let nested = parse(nested).unwrap().remove(0);
         assert_eq!(flat.to_json().unwrap(), nested.to_json().unwrap());
         let SourceSpec::Files(spec) = flat.spec().unwrap() else {
-            panic!("files were written");
+            panic!("expected a file source");
         };
         assert_eq!(
             (spec.roots, spec.exclude),

@@ -46,7 +46,7 @@ pub(crate) async fn report(cluster: &Cluster, plan: &str, run: Option<&str>) -> 
     serde_json::from_slice(&export(cluster, plan, run, Format::Json).await?).map_err(lift_display)
 }
 
-/// The same as a signed file.
+/// Like `report`, but returns the signed file.
 pub(crate) async fn export(
     cluster: &Cluster,
     plan: &str,

@@ -114,6 +114,7 @@ pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
     effects
 }
 
+/// Appends an effect for each way in which the `new` settings cover less data than the `old` ones.
 fn narrowed(old: &Value, new: &Value, effects: &mut Vec<String>) {
     for (key, empty_means_all) in SELECTIONS {
         let (before, after) = (list(&old[key]), list(&new[key]));
@@ -196,7 +197,7 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
             dropped.join(", ")
         ));
     }
-    // Sites have their own sentence.
+    // Ignore sites here, because they are reported above.
     let mut local = old.cloned();
     local.iter_mut().for_each(|policy| policy.sites.clear());
     if !retains_as_much(new, local.as_ref()) {
@@ -252,7 +253,7 @@ mod tests {
                 .unwrap()
                 .remove(0)
             else {
-                panic!("a source was written");
+                panic!("expected a source document");
             };
             serde_json::from_str::<Value>(&source.to_json().unwrap()).unwrap()
         });

@@ -1,7 +1,7 @@
-//! `holdfastctl`: what operators type.
+//! `holdfastctl`, the command-line client for operators.
 //!
-//! Data goes to standard output, everything else to standard error; exit codes follow the kind of the error.
-//! What reads text that people wrote is public for the fuzz targets (`integration/fuzz`).
+//! Data goes to standard output and everything else to standard error. The exit code depends on the error kind. The
+//! parsers of user input are public for the fuzz targets (`integration/fuzz`).
 
 #![forbid(unsafe_code)]
 #![cfg_attr(
@@ -39,13 +39,13 @@ use holdfast_net::{
 use std::process::ExitCode;
 use tracing::Instrument as _;
 
-/// Parses the arguments, runs the command, reports its error; returns the exit code.
+/// Parses the arguments, runs the command, prints any error and returns the exit code.
 #[must_use]
 pub fn run() -> ExitCode {
     let cli = match cli::Cli::from_args() {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version are answers, not errors.
+            // clap returns `--help` and `--version` as errors, but they are successful.
             let code = if error.use_stderr() {
                 ErrorKind::Invalid.exit_code()
             } else {
@@ -55,7 +55,7 @@ pub fn run() -> ExitCode {
             return ExitCode::from(code);
         }
     };
-    // Manual pages are for everybody.
+    // Manual pages must be readable by all users.
     if !matches!(cli.command, cli::Command::Man(_)) {
         holdfast_core::keep_files_private();
     }
@@ -70,7 +70,7 @@ pub fn run() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    // Commands say what matters themselves; HOLDFAST_LOG shows the rest.
+    // Commands print their own messages, so log only warnings unless `HOLDFAST_LOG` is set.
     let quiet = TelemetryConfig {
         level: Some("warn".into()),
         ..TelemetryConfig::default()

@@ -1,4 +1,4 @@
-//! Forms of output: tables for people, JSON and YAML for programs.
+//! Formats and prints command output: tables for people, JSON and YAML for scripts.
 
 use crate::error::{Result, io, lift_display};
 use clap::ValueEnum;
@@ -9,11 +9,11 @@ use serde::Serialize;
 use std::{cell::RefCell, io::Write as _};
 
 tokio::task_local! {
-    /// What was reported inside [`capture`].
+    /// The output that was reported inside [`capture`].
     static CAPTURED: RefCell<String>;
 }
 
-/// How data is shown. `json` is stable; the others may change.
+/// The output format. `json` is stable; the others may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     /// A table.
@@ -28,29 +28,29 @@ pub(crate) enum Format {
     Name,
 }
 
-/// Something that is listed.
+/// A record that can be printed as an item of a list or a row of a table.
 pub(crate) trait Row: Serialize {
-    /// Name of a list of these in JSON.
+    /// The `kind` of a list of these records in JSON.
     const LIST: &'static str;
-    /// Columns; those from `wide` on are shown by `-o wide` alone.
+    /// The column headers. Those after the first `NARROW` are shown only with `-o wide`.
     const COLUMNS: &'static [&'static str];
-    /// Number of columns of the narrow table.
+    /// Number of columns in the default table.
     const NARROW: usize;
-    /// What identifies it.
+    /// The identifier that `-o name` prints.
     fn name(&self) -> String;
-    /// One text per column.
+    /// Returns one cell per column.
     fn cells(&self) -> Vec<String>;
 }
 
 /// A list in its stable JSON form.
 #[derive(Serialize)]
 pub(crate) struct List<'a, R> {
-    /// What it is a list of.
+    /// The type of the list, such as `SnapshotList`.
     pub(crate) kind: &'static str,
     pub(crate) items: &'a [R],
 }
 
-/// Rows in the asked form, ready to be printed.
+/// Renders rows in the requested format.
 pub(crate) fn rows<R: Row>(rows: &[R], format: Format) -> Result<String> {
     match format {
         Format::Table => Ok(table(R::COLUMNS, R::NARROW, rows.iter().map(Row::cells))),
@@ -66,7 +66,7 @@ pub(crate) fn rows<R: Row>(rows: &[R], format: Format) -> Result<String> {
     }
 }
 
-/// A value as JSON or, for every other form, as YAML.
+/// Serialises a value as JSON for `Format::Json`, and as YAML for every other format.
 pub(crate) fn value<T: Serialize>(value: &T, format: Format) -> Result<String> {
     match format {
         Format::Json => serde_json::to_string_pretty(value)
@@ -76,7 +76,7 @@ pub(crate) fn value<T: Serialize>(value: &T, format: Format) -> Result<String> {
     }
 }
 
-/// Writes what a command did to standard output; see [`holdfast_core::report`].
+/// Writes the result of an action to standard output; see [`holdfast_core::report`].
 pub(crate) fn report(text: &str) {
     if CAPTURED
         .try_with(|captured| captured.borrow_mut().push_str(text))
@@ -86,23 +86,28 @@ pub(crate) fn report(text: &str) {
     }
 }
 
-/// Returns what `work` reports instead of printing it, so that a command of several parts can print one JSON value.
+/// Collects the output that `work` reports instead of printing it, so that a multi-step command can print one JSON
+/// value.
 pub(crate) async fn capture<T>(work: impl Future<Output = T>) -> (T, String) {
     let work = async { (work.await, CAPTURED.with(RefCell::take)) };
     CAPTURED.scope(RefCell::default(), work).await
 }
 
-/// Reports what a command did: to programs as a value, to people as a text.
-pub(crate) fn report_as<T: Serialize>(done: &T, format: Format, text: impl FnOnce() -> String) -> Result<()> {
+/// Reports the result of an action: `result` for JSON and YAML, otherwise `text`.
+pub(crate) fn report_as<T: Serialize>(
+    result: &T,
+    format: Format,
+    text: impl FnOnce() -> String,
+) -> Result<()> {
     report(&match format {
-        Format::Json | Format::Yaml => value(done, format)?,
+        Format::Json | Format::Yaml => value(result, format)?,
         Format::Table | Format::Wide | Format::Name => escape_lines(&text()),
     });
     Ok(())
 }
 
-/// Prints data that was asked for: where it does not arrive, the command failed. A reader that closed the pipe early has seen enough.
-/// For what a command did, see [`report`].
+/// Prints requested data. A write error fails the command, except for a broken pipe, which means that the reader needs
+/// no more. To print the result of an action, use [`report`].
 pub(crate) fn print(text: &str) -> Result<()> {
     print_bytes(text.as_bytes())
 }
@@ -181,19 +186,19 @@ mod tests {
 
     #[test]
     fn each_form_shows_what_it_should() {
-        let things = things();
+        let samples = things();
         assert_eq!(
-            rows(&things, Format::Table).unwrap(),
+            rows(&samples, Format::Table).unwrap(),
             "NAME    SIZE\na       5 B\nlonger  3.0 MiB\n"
         );
-        let wide = rows(&things, Format::Wide).unwrap();
+        let wide = rows(&samples, Format::Wide).unwrap();
         assert!(wide.contains("plain") && !wide.contains('\x1b'), "{wide}");
-        assert_eq!(rows(&things, Format::Name).unwrap(), "a\nlonger\n");
-        let json: serde_json::Value = serde_json::from_str(&rows(&things, Format::Json).unwrap()).unwrap();
+        assert_eq!(rows(&samples, Format::Name).unwrap(), "a\nlonger\n");
+        let json: serde_json::Value = serde_json::from_str(&rows(&samples, Format::Json).unwrap()).unwrap();
         assert_eq!(json["kind"], "ThingList");
         assert_eq!(json["items"][1]["size"], 3 << 20);
         assert!(
-            rows(&things, Format::Yaml)
+            rows(&samples, Format::Yaml)
                 .unwrap()
                 .starts_with("kind: ThingList\n")
         );

@@ -1,17 +1,17 @@
-//! Progress on standard error, on a terminal only.
+//! Displays progress on standard error, if it is a terminal.
 
 use crate::output::{bytes, count_of};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::{sync::Arc, time::Duration};
 
-/// How often a ticker looks.
+/// How often a `Ticker` reads its counters.
 const TICK: Duration = Duration::from_millis(250);
 
-/// A line that shows how far something is; silent where standard error is no terminal.
+/// A progress line. It is hidden if standard error is not a terminal.
 pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
-    /// A fresh line.
+    /// Creates an empty progress line.
     pub(crate) fn new() -> Self {
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
         if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
@@ -20,12 +20,12 @@ impl Progress {
         Self(bar)
     }
 
-    /// Shows a state; `total` 0 means unknown.
+    /// Updates the line. A `total` of 0 means that the total is unknown.
     pub(crate) fn show(&self, phase: &str, files: u64, done: u64, total: u64) {
         self.show_of(phase, (files, 0), done, total);
     }
 
-    /// The same where the number of files in all may be known.
+    /// Like `show`, but `files` is a pair of the finished and the total number of files.
     pub(crate) fn show_of(&self, phase: &str, files: (u64, u64), done: u64, total: u64) {
         let seconds = self.0.elapsed().as_secs_f64();
         self.0.set_message(line(phase, files, done, total, seconds));
@@ -39,11 +39,11 @@ impl Drop for Progress {
     }
 }
 
-/// Shows counters that others move, until it is dropped.
+/// Periodically displays counters that other tasks update, until it is dropped.
 pub(crate) struct Ticker(tokio::task::JoinHandle<()>);
 
 impl Ticker {
-    /// Begins to show; must run within the runtime.
+    /// Starts the display. Must be called within the Tokio runtime.
     pub(crate) fn start(phase: &'static str, counters: Arc<holdfast_restore::Progress>) -> Self {
         Self(tokio::spawn(async move {
             let line = Progress::new();
@@ -56,7 +56,7 @@ impl Ticker {
         }))
     }
 
-    /// Ends, and waits until the line is free for something else.
+    /// Stops the display and waits until the line is cleared.
     pub(crate) async fn stop(mut self) {
         self.0.abort();
         let _ = (&mut self.0).await;
@@ -69,9 +69,9 @@ impl Drop for Ticker {
     }
 }
 
-fn line(phase: &str, (files, of): (u64, u64), done: u64, total: u64, seconds: f64) -> String {
-    let files = if of > files {
-        format!("{files} of {}", count_of(of, "file"))
+fn line(phase: &str, (files, files_total): (u64, u64), done: u64, total: u64, seconds: f64) -> String {
+    let files = if files_total > files {
+        format!("{files} of {}", count_of(files_total, "file"))
     } else {
         count_of(files, "file")
     };
@@ -89,7 +89,7 @@ fn line(phase: &str, (files, of): (u64, u64), done: u64, total: u64, seconds: f6
     text
 }
 
-/// A time to wait, as exact as an estimate is.
+/// Formats the remaining time coarsely, because it is an estimate.
 fn left(seconds: f64) -> String {
     let seconds = seconds as u64;
     match seconds {

@@ -111,7 +111,7 @@ pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
         Ok((answer.plans, answer.next))
     })
     .await?;
-    let given = |text: String| (!text.is_empty()).then_some(text);
+    let non_empty = |text: String| (!text.is_empty()).then_some(text);
     let row = |plan: v1::RecoveryPlanInfo| {
         Ok(PlanRow {
             document: parse(&plan.document)?,
@@ -121,8 +121,8 @@ pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
             problems: plan.problems,
             checked_at: output::time(plan.checked_at),
             changed_at: output::time(plan.changed_at),
-            last_run_id: given(plan.last_run_id),
-            last_run_state: given(plan.last_run_state),
+            last_run_id: non_empty(plan.last_run_id),
+            last_run_state: non_empty(plan.last_run_state),
             last_run_at: output::time(plan.last_run_at),
         })
     };
@@ -150,7 +150,7 @@ pub(crate) async fn run(cluster: &Cluster, run: &str) -> Result<RunReport> {
     retry(|| next_revision(cluster, run, 0)).await
 }
 
-/// The same in one attempt, after waiting briefly for another revision than `known_revision`.
+/// Like `run`, but without retries. The controller waits briefly for a revision other than `known_revision`.
 pub(crate) async fn next_revision(cluster: &Cluster, run: &str, known_revision: u64) -> Result<RunReport> {
     let request = v1::GetRecoveryRunRequest {
         run: run.into(),
@@ -160,7 +160,7 @@ pub(crate) async fn next_revision(cluster: &Cluster, run: &str, known_revision: 
     RunReport::of(&answer.run.unwrap_or_default())
 }
 
-/// A duration for people. It is rounded up, so that a loss is never understated.
+/// Formats a duration for display. It is rounded up, so that a loss is never understated.
 pub(crate) fn duration(millis: u64) -> String {
     let (tenths, seconds) = (millis.div_ceil(100), millis.div_ceil(1000));
     match seconds {

@@ -4,7 +4,7 @@ use holdfast_client::Notices;
 use holdfast_core::message;
 use holdfast_net::Fault;
 
-/// Prints an error as the last thing a command says.
+/// Prints the error that ends a command, with its hint.
 pub(crate) fn fault(fault: &Fault) {
     // Indentation keeps quoted text from posing as a separate message.
     message!("error: {}", fault.message.trim_end().replace('\n', "\n       "));

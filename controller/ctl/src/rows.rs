@@ -1,4 +1,4 @@
-//! What lists show: the catalog's records in their stable JSON form, and as table rows.
+//! The catalog's records as `holdfastctl` lists them: in their stable JSON form, and as table rows.
 
 mod agent;
 mod cluster;

@@ -1,4 +1,4 @@
-//! What a command does, and its exit code, do not depend on who reads what it says.
+//! Tests that a command's effect and exit code do not depend on whether its messages can be written.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,12 +13,12 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// On a disk that is full.
+/// An output on a full disk.
 fn full() -> Stdio {
     File::options().write(true).open("/dev/full").unwrap().into()
 }
 
-/// Closed by its reader.
+/// A pipe whose reader has closed it.
 fn broken() -> Stdio {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
@@ -31,21 +31,27 @@ fn run(dir: &Path, args: &[&str], out: Stdio, err: Stdio) -> i32 {
         .args(args)
         .current_dir(dir)
         .env("HOLDFAST_CONFIG_DIR", dir.join("admin"));
-    let ended = command
+    let status = command
         .stdin(Stdio::null())
         .stdout(out)
         .stderr(err)
         .status()
         .unwrap();
-    ended.code().expect("ended by a signal")
+    status.code().expect("killed by a signal")
 }
 
 #[test]
 fn commands_do_the_same_when_standard_error_is_full_or_closed() {
     for unread in [full, broken] {
         let dir = tempfile::tempdir().unwrap();
-        let none = |err| run(dir.path(), &["status"], Stdio::null(), err);
-        assert_eq!((none(unread()), none(Stdio::null())), (10, 10));
+        let status_without_context = |err| run(dir.path(), &["status"], Stdio::null(), err);
+        assert_eq!(
+            (
+                status_without_context(unread()),
+                status_without_context(Stdio::null())
+            ),
+            (10, 10)
+        );
         let init = [
             "init",
             "--name",
@@ -58,10 +64,10 @@ fn commands_do_the_same_when_standard_error_is_full_or_closed() {
             "ctl",
         ];
         assert_eq!(run(dir.path(), &init, unread(), unread()), 0);
-        for made in ["kit", "admin/context.toml", "ctl/controller.toml"] {
-            assert!(dir.path().join(made).exists(), "{made}");
+        for file in ["kit", "admin/context.toml", "ctl/controller.toml"] {
+            assert!(dir.path().join(file).exists(), "{file}");
         }
-        // A finding is one, whether it can be read or not.
+        // A finding sets the exit code even if it cannot be printed.
         assert_eq!(run(dir.path(), &["doctor"], unread(), unread()), 4);
     }
 }
@@ -71,6 +77,6 @@ fn data_that_does_not_arrive_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let complete = |out| run(dir.path(), &["completion", "bash"], out, Stdio::null());
     assert_eq!(complete(full()), 1);
-    // `head` has seen enough.
+    // A closed pipe, as with `| head`, is not an error.
     assert_eq!(complete(broken()), 0);
 }

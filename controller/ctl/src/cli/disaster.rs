@@ -1,4 +1,4 @@
-//! Before and after a disaster: testing the recovery kit, and taking a store over.
+//! Arguments of `doctor`, `takeover` and `recover --rebuild`.
 
 use super::OutputArgs;
 use clap::Args;

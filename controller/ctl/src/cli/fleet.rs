@@ -1,4 +1,4 @@
-//! What changes as hosts and servers come, move and go.
+//! Arguments of `delete` and `address`.
 
 use super::{OutputArgs, examples};
 use clap::{Subcommand, ValueEnum};

@@ -1,4 +1,4 @@
-//! How all is, and who is told.
+//! Arguments of the monitoring commands `console`, `status` and `notify`.
 
 use super::{OutputArgs, examples};
 use clap::{Args, Subcommand};

@@ -244,7 +244,7 @@ pub(crate) enum Action {
     Shutdown,
 }
 
-/// Which timeline.
+/// The value of `--timeline`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Timeline {
     Latest,

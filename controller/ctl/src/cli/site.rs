@@ -69,7 +69,7 @@ pub(crate) struct FailbackArgs {
     pub(crate) output: OutputArgs,
 }
 
-/// `auto` is 0, as on the wire.
+/// Parses a number of copies. `auto` becomes 0, as in the protocol.
 fn copies(text: &str) -> Result<u32, String> {
     match text.parse::<u32>() {
         Ok(copies @ 1..) => Ok(copies),

@@ -1,4 +1,4 @@
-//! Which snapshots stay.
+//! The subcommands of `snapshot` and `retention`.
 
 use super::{OutputArgs, examples};
 use clap::Subcommand;

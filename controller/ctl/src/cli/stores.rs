@@ -1,4 +1,4 @@
-//! Stores that hold copies.
+//! Arguments of `store` and `snapshot protect`, which manage secondary stores.
 
 use super::OutputArgs;
 use clap::{Args, Subcommand};

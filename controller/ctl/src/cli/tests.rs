@@ -1,4 +1,4 @@
-//! The definition of the command line, its groups and its examples.
+//! Tests of the command line's definition, command groups and examples.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! `apply`, `diff`, `delete`: documents and the catalog.
+//! `apply`, `diff -f` and `delete`: create, compare and delete the resources that YAML documents define.
 
 mod warnings;
 
@@ -18,7 +18,7 @@ use serde::Serialize;
 use std::path::PathBuf;
 use warnings::Current;
 
-/// What became of a document.
+/// The result of applying one document.
 #[derive(Serialize)]
 struct Applied {
     #[serde(flatten)]
@@ -30,7 +30,7 @@ struct Applied {
     warnings: Vec<String>,
 }
 
-/// What a document describes.
+/// The resource that a document defines.
 #[derive(Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Subject {
@@ -65,8 +65,8 @@ impl Subject {
 pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
     let format = args.output.output;
     let mut applied = Vec::new();
-    let mut ended = Ok(());
-    let mut deletes = false;
+    let mut result = Ok(());
+    let mut may_delete_snapshots = false;
     let documents = document::load(&args.file)?;
     check_run_after(cluster, &documents).await?;
     let current = current(cluster, &documents).await?;
@@ -78,11 +78,11 @@ pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
         let outcome = match put(cluster, document).await {
             Ok(outcome) => outcome,
             Err(fault) => {
-                ended = Err(fault);
+                result = Err(fault);
                 break;
             }
         };
-        deletes |=
+        may_delete_snapshots |=
             outcome != "unchanged" && matches!(document, Document::Policy(policy) if policy.keep.is_some());
         let subject = Subject::of(document);
         match format {
@@ -95,7 +95,7 @@ pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
             }),
         }
     }
-    // Also where a later document was refused: those before it are in force.
+    // Print the results even if a later document was refused, because the earlier ones took effect.
     if matches!(format, Format::Json | Format::Yaml) {
         let list = List {
             kind: "AppliedList",
@@ -103,12 +103,12 @@ pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
         };
         output::report(&output::value(&list, format)?);
     }
-    if deletes {
+    if may_delete_snapshots {
         message!(
             "The policy deletes nothing for an hour. To preview its deletions: holdfastctl retention plan SOURCE"
         );
     }
-    ended
+    result
 }
 
 /// Refuses a `run_after` that names an unknown source. The controller cannot check this, because policies are applied before sources.
@@ -142,12 +142,12 @@ pub(super) async fn put(cluster: &Cluster, document: &Document) -> Result<&'stat
                 name: policy.name.to_string(),
                 document: policy.to_json().map_err(lift_display)?,
             };
-            let answer = retry(|| {
+            let response = retry(|| {
                 let (mut control, request) = (cluster.control(), request.clone());
                 async move { control.put_policy(request).await }
             });
-            let answer = answer.await?.into_inner();
-            (answer.created, answer.changed)
+            let response = response.await?.into_inner();
+            (response.created, response.changed)
         }
     };
     Ok(match (created, changed) {
@@ -157,6 +157,7 @@ pub(super) async fn put(cluster: &Cluster, document: &Document) -> Result<&'stat
     })
 }
 
+/// Creates or updates a source. Returns `(created, changed)`.
 pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> Result<(bool, bool)> {
     let (files, postgres, spec) = match document.spec()? {
         SourceSpec::Files(files) => (Some(files), None, None),
@@ -175,13 +176,13 @@ pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> 
         limits: document.wire_limits()?,
         policy: document.wire_policy(),
     };
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.put_source(request).await }
     })
     .await?
     .into_inner();
-    if is_followed && !answer.supports_streams {
+    if is_followed && !response.supports_streams {
         let text = format!(
             "source {} was applied without continuous protection, which the controller does not support",
             document.name
@@ -190,10 +191,10 @@ pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> 
             fault(ErrorKind::Unsupported, text).with_hint("upgrade the controllers, then apply it again")
         );
     }
-    Ok((answer.created, answer.changed))
+    Ok((response.created, response.changed))
 }
 
-/// What `apply` would do with a document.
+/// The change that `apply` would make for one document.
 #[derive(Serialize)]
 struct Change {
     #[serde(flatten)]
@@ -206,7 +207,7 @@ struct Change {
     warnings: Vec<String>,
 }
 
-/// Reads the resources of the kinds that `documents` have.
+/// Fetches the existing resources of the kinds that occur in `documents`.
 async fn current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
     let has = |test: fn(&Document) -> bool| documents.iter().any(test);
     let (mut current, mut found) = (Current::default(), Vec::new());
@@ -312,7 +313,7 @@ fn json(document: &Document) -> Result<serde_json::Value> {
     .map_err(lift_display)
 }
 
-/// What was deleted: one of them.
+/// The result of `delete`. Exactly one of the resource names is set.
 #[derive(Serialize)]
 struct Deleted {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -355,13 +356,13 @@ pub(crate) async fn delete(
         DeleteKind::Store => stores::delete(cluster, store.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Plan => super::plan::delete(cluster, plan.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Source => {
-            let known: SourceRef = name.parse().map_err(invalid)?;
-            for row in sources(cluster).await?.iter().filter(|row| row.name == known) {
+            let target: SourceRef = name.parse().map_err(invalid)?;
+            for row in sources(cluster).await?.iter().filter(|row| row.name == target) {
                 warnings::warn_of_deletion(row, None);
             }
             let request = v1::DeleteSourceRequest {
                 request_id: request_id(),
-                r#ref: Some(wire_source(&known)),
+                r#ref: Some(wire_source(&target)),
             };
             kept_until = retry(|| {
                 let (mut control, request) = (cluster.control(), request.clone());
@@ -370,22 +371,22 @@ pub(crate) async fn delete(
             .await?
             .into_inner()
             .kept_until;
-            source = Some(known);
+            source = Some(target);
         }
         DeleteKind::Agent => {
-            let known: Name = name.parse().map_err(invalid)?;
+            let target: Name = name.parse().map_err(invalid)?;
             let date = keep_until.filter(|text| *text != "forever");
             let date = date
                 .map(|text| super::backup::snapshot::time_of("--keep-until", text))
                 .transpose()?;
             for row in sources(cluster).await? {
-                warnings::warn_of_deletion(&row, Some(&known));
+                warnings::warn_of_deletion(&row, Some(&target));
             }
             let request = v1::DeleteAgentRequest {
                 keep_until: date.unwrap_or(0),
                 keep_forever: keep_until == Some("forever"),
                 request_id: request_id(),
-                name: known.to_string(),
+                name: target.to_string(),
             };
             kept_until = retry(|| {
                 let (mut control, request) = (cluster.control(), request.clone());
@@ -394,20 +395,20 @@ pub(crate) async fn delete(
             .await?
             .into_inner()
             .kept_until;
-            agent = Some(known);
+            agent = Some(target);
         }
         DeleteKind::Policy => {
-            let known: Name = name.parse().map_err(invalid)?;
+            let target: Name = name.parse().map_err(invalid)?;
             let request = v1::DeletePolicyRequest {
                 request_id: request_id(),
-                name: known.to_string(),
+                name: target.to_string(),
             };
             retry(|| {
                 let (mut control, request) = (cluster.control(), request.clone());
                 async move { control.delete_policy(request).await }
             })
             .await?;
-            policy = Some(known);
+            policy = Some(target);
         }
     }
     let deleted = Deleted {
@@ -442,31 +443,31 @@ pub(crate) async fn delete(
     })
 }
 
-/// Every policy, the built-in one too.
+/// Returns all policies, including the built-in one.
 pub(super) async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
-    let answer = cluster
+    let response = cluster
         .control()
         .list_policies(v1::ListPoliciesRequest {})
         .await?;
-    let policies = answer.into_inner().policies.into_iter();
+    let policies = response.into_inner().policies.into_iter();
     policies.map(PolicyRow::try_from).collect()
 }
 
 /// Every source in the catalog.
 pub(super) async fn sources(cluster: &Cluster) -> Result<Vec<SourceRow>> {
     let found = pages(|after| async {
-        let answer = cluster
+        let response = cluster
             .control()
             .list_sources(v1::ListRequest { after, limit: 0 })
             .await?
             .into_inner();
-        Ok((answer.sources, answer.next))
+        Ok((response.sources, response.next))
     })
     .await?;
     found.into_iter().map(SourceRow::try_from).collect()
 }
 
-/// What `apply` would change, line by line; empty when nothing.
+/// Returns a line diff of the changes that `apply` would make, or an empty string if there are none.
 fn difference(old: Option<&Document>, new: &Document) -> Result<String> {
     let lines = |document: &Document| -> Result<Vec<String>> {
         Ok(document.to_yaml()?.lines().map(str::to_owned).collect())
@@ -482,7 +483,7 @@ fn difference(old: Option<&Document>, new: &Document) -> Result<String> {
     Ok(text)
 }
 
-/// Longest common subsequence by the textbook's table; documents have a few hundred lines at most.
+/// Computes a diff with the textbook longest-common-subsequence table. Documents have at most a few hundred lines.
 fn line_diff<'a>(old: &'a [String], new: &'a [String]) -> Vec<(char, &'a str)> {
     let mut common = vec![vec![0_usize; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {

@@ -1,4 +1,4 @@
-//! `backup run`.
+//! `backup run`: starts a backup of a source and optionally waits for it.
 
 pub(crate) mod check;
 pub(crate) mod create;
@@ -8,7 +8,6 @@ pub(crate) mod journal;
 pub(crate) mod retention;
 mod run_notes;
 pub(crate) mod snapshot;
-
 
 use crate::{
     cluster::{Cluster, job_id, request_id, retry, wire_source},
@@ -24,47 +23,48 @@ struct Started {
     job: JobId,
 }
 
-/// What is to be backed up, and by whom if that was said.
+/// The source to back up, and the agent to use if one was specified.
 pub(crate) struct Wanted {
     pub source: SourceRef,
     pub agent: Option<Name>,
 }
 
-/// The job that backs the source up by its policy now.
+/// Returns the running scheduled backup of the source, if there is one.
 async fn planned_run(cluster: &Cluster, source: &SourceRef) -> Result<Option<JobId>> {
     let request = v1::ListRequest {
         after: String::new(),
         limit: 0,
     };
     let jobs = cluster.control().list_jobs(request).await?.into_inner().jobs;
-    let is_it = |job: &v1::Job| {
+    let is_scheduled_backup = |job: &v1::Job| {
         job.state == "running"
             && (job.requested_by.starts_with("policy/")
                 || (job.requested_by == "system" && job.kind == "backup"))
             && job.source.as_ref() == Some(&wire_source(source))
     };
-    let found = jobs.iter().find(|job| is_it(job));
+    let found = jobs.iter().find(|job| is_scheduled_backup(job));
     found.map(|job| job_id(&job.id)).transpose()
 }
 
-pub(crate) async fn run(cluster: &Cluster, wanted: &Wanted, wait: bool, format: Format) -> Result<()> {
-    let Wanted { source, agent } = wanted;
+pub(crate) async fn run(cluster: &Cluster, target: &Wanted, wait: bool, format: Format) -> Result<()> {
+    let Wanted { source, agent } = target;
     let request = v1::RunBackupRequest {
         request_id: request_id(),
         source: Some(wire_source(source)),
         agent: agent.as_ref().map_or_else(String::new, ToString::to_string),
     };
-    let ask = || {
+    let start_backup = || {
         retry(|| {
             let (mut control, request) = (cluster.control(), request.clone());
             async move { control.run_backup(request).await }
         })
     };
     let mut has_retried = false;
-    let answer = loop {
-        match ask().await {
-            Ok(answer) => break answer.into_inner(),
-            // A planned run that has begun may have read files before they changed.
+    let response = loop {
+        match start_backup().await {
+            Ok(response) => break response.into_inner(),
+            // A scheduled backup that is already running may have read files before they changed, so wait for it and
+            // start another.
             Err(fault) if wait && fault.kind == ErrorKind::Conflict => {
                 let Some(running) = planned_run(cluster, source).await? else {
                     // The other backup may have finished since the refusal.
@@ -81,19 +81,19 @@ pub(crate) async fn run(cluster: &Cluster, wanted: &Wanted, wait: bool, format: 
             Err(fault) => return Err(fault),
         }
     };
-    let job = job_id(&answer.job)?;
-    // Controllers of before members do not say who it is.
-    if agent.is_none() && !answer.agent.is_empty() && answer.agent != source.agent.as_str() {
+    let job = job_id(&response.job)?;
+    // Controllers that predate sources with several members do not report the agent.
+    if agent.is_none() && !response.agent.is_empty() && response.agent != source.agent.as_str() {
         message!(
             "note: agent {} is not connected, or its server is down; member {} is backing up {source} instead",
             source.agent,
-            answer.agent
+            response.agent
         );
     }
     if wait {
-        let ended = job::follow(cluster, job).await?;
-        run_notes::print(cluster, &ended).await;
-        return job::finish(ended, format);
+        let finished = job::follow(cluster, job).await?;
+        run_notes::print(cluster, &finished).await;
+        return job::finish(finished, format);
     }
     match format {
         Format::Json | Format::Yaml => output::report(&output::value(&Started { job }, format)?),

@@ -1,4 +1,4 @@
-//! `ls` and `cat`.
+//! `ls` and `cat`: list the files in a snapshot, and print one of them.
 
 pub(crate) mod compare;
 pub(crate) mod find;
@@ -21,14 +21,14 @@ use std::{
     os::unix::ffi::OsStrExt as _,
 };
 
-/// Buffer between decryption and a pipe.
+/// Size of the buffer between decryption and standard output.
 const OUT_BUFFER: usize = 1024 * 1024;
 
 /// One line of `ls`.
 #[derive(Debug, Serialize)]
 struct EntryRow {
     path: String,
-    /// The path's bytes where `path` is not exactly them.
+    /// The raw path in hex, if `path` does not represent it exactly.
     #[serde(skip_serializing_if = "Option::is_none")]
     path_hex: Option<String>,
     #[serde(rename = "type")]
@@ -39,11 +39,11 @@ struct EntryRow {
     size: u64,
     modified_at: String,
     target: Option<String>,
-    /// The same of `target`.
+    /// The raw link target in hex, if `target` does not represent it exactly.
     #[serde(skip_serializing_if = "Option::is_none")]
     target_hex: Option<String>,
     changed_while_read: bool,
-    /// Why what is in it is not in the snapshot.
+    /// The reason why the entry's content was not backed up.
     #[serde(skip_serializing_if = "Option::is_none")]
     left_out: Option<&'static str>,
 }
@@ -72,7 +72,7 @@ impl From<TreeEntry> for EntryRow {
     }
 }
 
-/// What an entry is called, and how much is in it.
+/// Returns the display name of an entry's type, and its size.
 pub(crate) fn kind_and_size(kind: &EntryKind) -> (&'static str, u64) {
     match kind {
         EntryKind::File { size, .. } => ("file", *size),
@@ -84,7 +84,7 @@ pub(crate) fn kind_and_size(kind: &EntryKind) -> (&'static str, u64) {
     }
 }
 
-/// An entry's time as text.
+/// Formats an entry's modification time.
 pub(super) fn modified_at(entry: &Entry) -> String {
     let nanos = i32::try_from(entry.mtime.nanos).unwrap_or_default();
     let time = jiff::Timestamp::new(entry.mtime.secs, nanos);
@@ -114,7 +114,7 @@ impl Row for EntryRow {
             .as_ref()
             .map(|target| format!(" -> {target}"))
             .unwrap_or_default();
-        let left_out = self.left_out.map(|why| format!(" (not backed up: {why})"));
+        let left_out = self.left_out.map(|reason| format!(" (not backed up: {reason})"));
         vec![
             format!("{letter}{}", self.mode),
             format!("{}:{}", self.uid, self.gid),
@@ -151,12 +151,12 @@ pub(crate) async fn cat(cluster: &Cluster, address: &Address, path: &OsStr) -> R
     let snapshot = data::open_address(cluster, address).await?;
     let out = BufWriter::with_capacity(OUT_BUFFER, std::io::stdout());
     match snapshot.read_file(path.as_bytes(), out).await {
-        // Whoever reads has seen enough.
+        // The reader closed the pipe, which is not an error.
         Err(error) if is_io(&error, |kind| kind == IoKind::BrokenPipe) => Ok(()),
         Err(error) => {
-            let is_of_output = is_io(&error, |_| true);
+            let is_write_error = is_io(&error, |_| true);
             let fault = lift(error);
-            Err(if is_of_output {
+            Err(if is_write_error {
                 fault.with_hint("writing to standard output failed, so the output is incomplete")
             } else if fault.hint.is_none() {
                 fault.with_hint(format!("holdfastctl ls {}", address.source))
@@ -168,11 +168,11 @@ pub(crate) async fn cat(cluster: &Cluster, address: &Address, path: &OsStr) -> R
     }
 }
 
-/// Whether the system refused something, for such a reason.
-fn is_io(error: &RestoreError, is_such: fn(IoKind) -> bool) -> bool {
+/// Whether `error` is an I/O error whose kind satisfies `predicate`.
+fn is_io(error: &RestoreError, predicate: fn(IoKind) -> bool) -> bool {
     match error {
-        RestoreError::Io { source, .. } => is_such(source.kind()),
-        RestoreError::At { source, .. } => is_io(source, is_such),
+        RestoreError::Io { source, .. } => predicate(source.kind()),
+        RestoreError::At { source, .. } => is_io(source, predicate),
         _ => false,
     }
 }

@@ -1,4 +1,4 @@
-//! `doctor`: looks for problems, first here, then in the cluster.
+//! `doctor`: diagnoses problems, first on this machine and then in the cluster.
 
 mod recovery;
 
@@ -22,10 +22,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Clocks further apart than this make leases and times hard to understand.
+/// Maximum tolerated clock skew. A larger one makes leases and timestamps hard to interpret.
 const SKEW_MAX_MILLIS: u64 = 10_000;
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Debug, Serialize)]
 struct Check {
     check: String,
@@ -133,7 +133,7 @@ fn line(check: &Check) -> String {
     )
 }
 
-/// The admin's own files.
+/// Checks the administrator's context, and returns it if it can be loaded.
 fn local(config_dir: PathBuf, checks: &mut Checks) -> Option<Context> {
     let context = match Context::load(config_dir) {
         Ok(context) => context,
@@ -174,17 +174,17 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         checks.good("clock", "matches the cluster's clock");
     }
     for store in &status.stores {
-        let what = format!("store {} {}", store.site, store.location);
+        let subject = format!("store {} {}", store.site, store.location);
         let free = output::bytes(store.free_bytes);
         match store.state.as_str() {
-            "ok" => checks.good(&what, format!("{free} free")),
+            "ok" => checks.good(&subject, format!("{free} free")),
             "reserve" => checks.bad(
-                &what,
+                &subject,
                 format!("only {free} free; new data is refused"),
                 "add storage or free up space: holdfastctl gc --dry-run",
             ),
             state => checks.bad(
-                &what,
+                &subject,
                 state,
                 "check the store's directory and the controller's log",
             ),
@@ -224,18 +224,19 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     vaults(cluster, checks).await
 }
 
-/// Sources whose newest snapshot is not the one that restores take, among the newest snapshots of all.
+/// Reports sources for which a restore would not use the newest snapshot. Only the cluster's most recent snapshots are
+/// examined.
 async fn latest(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
-    let mut of_sources: BTreeMap<SourceRef, Vec<SnapshotRow>> = BTreeMap::new();
+    let mut by_source: BTreeMap<SourceRef, Vec<SnapshotRow>> = BTreeMap::new();
     for row in cluster.newest_snapshots(None, 0).await? {
-        of_sources.entry(row.source.clone()).or_default().push(row);
+        by_source.entry(row.source.clone()).or_default().push(row);
     }
-    for (source, rows) in of_sources {
+    for (source, rows) in by_source {
         let latest = Address {
             source,
             at: At::Latest,
         };
-        // One without any that fits is told of elsewhere.
+        // A source without a usable snapshot is reported by another check.
         let Ok(choice) = cluster.latest(&latest, false, &rows).await else {
             continue;
         };
@@ -256,19 +257,19 @@ async fn latest(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
 
 async fn agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     for agent in get::agents(cluster).await? {
-        let what = format!("agent {}", agent.name);
+        let subject = format!("agent {}", agent.name);
         if !agent.connected {
             let next = format!(
                 "on its host: systemctl status holdfast-agent; if the host is permanently retired: holdfastctl \
                  delete agent {}",
                 agent.name
             );
-            checks.bad(&what, "not connected", &next);
+            checks.bad(&subject, "not connected", &next);
             continue;
         }
         if cluster.context.is_user() && cluster.context.keys(agent.vault)?.is_none() {
             checks.good(
-                &what,
+                &subject,
                 "connected; its keys cannot be checked without the vault's keys",
             );
             continue;
@@ -281,28 +282,28 @@ async fn agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         };
         match vault {
             Ok(vault) if vault.is_endorsed(&keys.signing, &keys.sealing, &keys.mac) => {
-                checks.good(&what, "connected; its keys are endorsed by its vault");
+                checks.good(&subject, "connected; its keys are endorsed by its vault");
             }
             Ok(_) => checks.bad(
-                &what,
+                &subject,
                 "its keys are not endorsed by its vault and may belong to another host",
                 "rejoin the host: holdfastctl token create NAME --replace",
             ),
-            Err(fault) => checks.fault(&what, &fault, "holdfastctl get vaults"),
+            Err(fault) => checks.fault(&subject, &fault, "holdfastctl get vaults"),
         }
     }
     Ok(())
 }
 
-/// Every vault's keys can be opened with the recovery kit only if an admin signed what the cluster keeps.
+/// Checks each vault's key object. The recovery kit opens it only if an administrator signed it.
 async fn vaults(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     let trusted = &cluster.context.admin_public_keys;
     for vault in get::vaults(cluster).await? {
-        let what = format!("vault {}", vault.name);
+        let subject = format!("vault {}", vault.name);
         let signed = cluster.context.newest_keys(&vault).and_then(|(_, name, _)| name);
         if let Some(signed) = signed.filter(|signed| signed.as_str() != vault.name) {
             checks.bad(
-                &what,
+                &subject,
                 format!(
                     "an administrator signed its keys for vault {signed}; a controller may be compromised"
                 ),
@@ -315,12 +316,12 @@ async fn vaults(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             .check_signer(&vault)
             .and_then(|()| context.check_keys(&vault))
         {
-            checks.fault(&what, &fault, "holdfastctl audit");
+            checks.fault(&subject, &fault, "holdfastctl audit");
             continue;
         }
         match sealed::verify_signature_only(&vault.key_object, trusted, vault.id) {
-            Ok(_) => checks.good(&what, "its key object is signed by an administrator"),
-            Err(e) => checks.bad(&what, e.to_string(), "holdfastctl audit"),
+            Ok(_) => checks.good(&subject, "its key object is signed by an administrator"),
+            Err(e) => checks.bad(&subject, e.to_string(), "holdfastctl audit"),
         }
     }
     Ok(())

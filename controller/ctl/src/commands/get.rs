@@ -1,4 +1,4 @@
-//! `get` and `describe`.
+//! `get` and `describe`: list and show the cluster's resources.
 
 use super::apply;
 use crate::{
@@ -20,9 +20,9 @@ use holdfast_restore::postgres::{Generation, contents};
 use serde::Serialize;
 use std::{io::IsTerminal as _, time::Duration};
 
-/// How often `--watch` looks.
+/// Polling interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
-/// Clears a terminal and goes to its upper left corner.
+/// The escape sequence that clears a terminal and moves the cursor to the top left.
 const CLEAR: &str = "\x1b[2J\x1b[H";
 
 pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
@@ -40,21 +40,21 @@ pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
             _ = tokio::signal::ctrl_c() => return Err(fault(ErrorKind::Interrupted, "stopped watching")),
             () = tokio::time::sleep(WATCH_INTERVAL) => {}
         }
-        let now = match query.show(cluster, args.kind, args.output).await {
+        let latest = match query.show(cluster, args.kind, args.output).await {
             Err(fault) if fault.kind.is_transient() => {
                 message!("warning: {fault}; retrying");
                 continue;
             }
             other => other?,
         };
-        if now != shown {
+        if latest != shown {
             let clear = if std::io::stdout().is_terminal() {
                 CLEAR
             } else {
                 ""
             };
-            output::print(&format!("{clear}{now}"))?;
-            shown = now;
+            output::print(&format!("{clear}{latest}"))?;
+            shown = latest;
         }
     }
 }
@@ -69,7 +69,7 @@ pub(crate) async fn describe(cluster: &Cluster, args: &DescribeArgs) -> Result<(
         include_deleted: true,
     };
     if args.kind == Kind::Journal {
-        // Its files are many; what matters is whether one is missing.
+        // A journal has many files, so show its ranges and gaps instead.
         return output::print(&query.timelines(cluster, args.output).await?);
     }
     output::print(&query.show(cluster, args.kind, args.output).await?)
@@ -117,8 +117,8 @@ impl Query<'_> {
             ),
             Kind::Schedule => self.schedule(cluster, format).await,
             Kind::Tasks => {
-                let answer = cluster.control().list_tasks(v1::ListTasksRequest {}).await?;
-                let tasks = answer.into_inner().tasks.into_iter().map(TaskRow::from);
+                let response = cluster.control().list_tasks(v1::ListTasksRequest {}).await?;
+                let tasks = response.into_inner().tasks.into_iter().map(TaskRow::from);
                 self.named(tasks.collect(), "task", format)
             }
             Kind::Journal => self.journal(cluster, format).await,
@@ -151,8 +151,8 @@ impl Query<'_> {
                 runs: 0,
                 after,
             };
-            let answer = cluster.control().list_schedule(request).await?.into_inner();
-            Ok((answer.sources, answer.next))
+            let response = cluster.control().list_schedule(request).await?.into_inner();
+            Ok((response.sources, response.next))
         })
         .await?;
         let rows = found.into_iter().map(ScheduleRow::try_from);
@@ -172,7 +172,7 @@ impl Query<'_> {
     async fn streams(&self, cluster: &Cluster) -> Result<Option<StreamDescription>> {
         let address = self.journal_address()?;
         let streams = StreamDescription::of(&journal_summary(cluster, &address.source).await?);
-        // A PostgreSQL snapshot may belong to an earlier journal.
+        // A PostgreSQL snapshot may belong to an earlier journal than the current one.
         Ok(streams.filter(|streams| address.at == At::Latest || !streams.is_wal()))
     }
 
@@ -203,7 +203,7 @@ impl Query<'_> {
         name.parse()
     }
 
-    /// The current journal of a source; of `SOURCE@SNAPSHOT` the one that this snapshot recovers through.
+    /// Returns a source's current journal or, for `SOURCE@SNAPSHOT`, the journal that is replayed after that snapshot.
     async fn journal_of(&self, cluster: &Cluster) -> Result<Journal> {
         let address = self.journal_address()?;
         let generation = match address.at {
@@ -213,16 +213,16 @@ impl Query<'_> {
         journal(cluster, &address.source, generation).await
     }
 
-    /// Rows with the asked name alone, or all.
-    fn named<R: Row>(&self, mut rows: Vec<R>, what: &str, format: Format) -> Result<String> {
+    /// Formats the row with the requested name, or all rows if no name was given.
+    fn named<R: Row>(&self, mut rows: Vec<R>, noun: &str, format: Format) -> Result<String> {
         if let Some(name) = self.name {
             rows.retain(|row| row.name() == name);
             if rows.is_empty() {
-                let plural = what
+                let plural = noun
                     .strip_suffix('y')
-                    .map_or_else(|| format!("{what}s"), |stem| format!("{stem}ies"));
+                    .map_or_else(|| format!("{noun}s"), |stem| format!("{stem}ies"));
                 return Err(
-                    fault(ErrorKind::NotFound, format!("{what} {name:?} does not exist"))
+                    fault(ErrorKind::NotFound, format!("{noun} {name:?} does not exist"))
                         .with_hint(format!("holdfastctl get {plural}")),
                 );
             }
@@ -231,7 +231,7 @@ impl Query<'_> {
     }
 }
 
-/// Refuses the name of a source that there is not: without it an answer would look like that of one without snapshots.
+/// Fails if the source does not exist. Otherwise the output would be the same as for a source without snapshots.
 async fn check_exists(cluster: &Cluster, source: &SourceRef) -> Result<()> {
     let all = apply::sources(cluster).await?;
     if all.iter().any(|row| row.name() == source.to_string()) {
@@ -243,38 +243,38 @@ async fn check_exists(cluster: &Cluster, source: &SourceRef) -> Result<()> {
     )
 }
 
-/// Every agent.
+/// Returns all agents.
 pub(crate) async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
     let found = pages(|after| async {
-        let answer = cluster
+        let response = cluster
             .control()
             .list_agents(v1::ListRequest { after, limit: 0 })
             .await?
             .into_inner();
-        Ok((answer.agents, answer.next))
+        Ok((response.agents, response.next))
     })
     .await?;
     found.into_iter().map(AgentRow::try_from).collect()
 }
 
-/// Every vault.
+/// Returns all vaults.
 pub(super) async fn vaults(cluster: &Cluster) -> Result<Vec<VaultRow>> {
-    let answer = cluster
+    let response = cluster
         .control()
         .list_vaults(v1::ListVaultsRequest {})
         .await?
         .into_inner();
-    answer.vaults.into_iter().map(VaultRow::try_from).collect()
+    response.vaults.into_iter().map(VaultRow::try_from).collect()
 }
 
 async fn jobs(cluster: &Cluster) -> Result<Vec<JobRow>> {
     let found = pages(|after| async {
-        let answer = cluster
+        let response = cluster
             .control()
             .list_jobs(v1::ListRequest { after, limit: 0 })
             .await?
             .into_inner();
-        Ok((answer.jobs, answer.next))
+        Ok((response.jobs, response.next))
     })
     .await?;
     found.into_iter().map(JobRow::try_from).collect()

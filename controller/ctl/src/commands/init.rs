@@ -26,17 +26,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Everyone may read the configuration: it holds no secret.
+/// The configuration is world-readable, because it contains no secrets.
 const CONFIG_MODE: u32 = 0o644;
 
 pub(crate) fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
     found(config_dir, args, "holdfastctl token create HOST --out HOST.token")
 }
 
-/// Creates a cluster and prints the next steps. `then` is the command to run once the controller has started.
-pub(super) fn found(config_dir: PathBuf, args: &InitArgs, then: &str) -> Result<()> {
+/// Creates a cluster and prints the next steps. `next_command` is the command to run once the controller has started.
+pub(super) fn found(config_dir: PathBuf, args: &InitArgs, next_command: &str) -> Result<()> {
     let created = create(config_dir, args)?;
-    report(args, &created, then);
+    report(args, &created, next_command);
     Ok(())
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Created {
     context: Context,
     /// Whether the service account exists, or none is needed.
     has_user: bool,
-    /// Whether `controller.toml` was written, rather than found.
+    /// Whether `controller.toml` was newly written and did not exist before.
     is_written: bool,
 }
 
@@ -63,15 +63,15 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<Created> {
         context,
     } = make(args, config_dir, address)?;
 
-    // The kit first: a cluster without it could not be recovered. Nothing is lost when a later step fails, since
-    // nothing is protected yet.
+    // Save the kit first, because a cluster without it could not be recovered. A failure in a later step loses nothing,
+    // since no backups exist yet.
     kit.save(&args.recovery_kit).map_err(lift)?;
-    let kept = layout
+    let saved = layout
         .make_config_dir()
         .and_then(|()| controller.save(&layout.identity).map_err(lift))
         .and_then(|()| context.save())
         .and_then(|()| write_config(&layout, &context.addresses[0]));
-    let is_written = kept.inspect_err(|_| {
+    let is_written = saved.inspect_err(|_| {
         let _ = fs::remove_file(&args.recovery_kit);
     })?;
     let has_user = !layout.is_of_service() || layout.give_to_service()?;
@@ -83,9 +83,9 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<Created> {
     })
 }
 
-/// Never overwrites keys: whatever they protect would be lost.
+/// Fails if any keys already exist. Overwriting them would lose the data that they protect.
 pub(super) fn refuse_leftovers(config_dir: &Path, layout: &Layout, kit: &Path) -> Result<()> {
-    let conflict = |what: String, hint: &str| Err(fault(ErrorKind::Conflict, what).with_hint(hint));
+    let conflict = |text: String, hint: &str| Err(fault(ErrorKind::Conflict, text).with_hint(hint));
     if Context::exists(config_dir) {
         return conflict(
             format!(
@@ -95,9 +95,9 @@ pub(super) fn refuse_leftovers(config_dir: &Path, layout: &Layout, kit: &Path) -
             "set HOLDFAST_CONFIG_DIR to another directory for a second cluster",
         );
     }
-    // Before there was a place for services, it lay beside the configuration.
-    let beside = layout.config_dir.join("identity");
-    if let Some(dir) = [&layout.identity, &beside]
+    // Older versions stored the identity next to the configuration, even for the packaged service.
+    let legacy_identity = layout.config_dir.join("identity");
+    if let Some(dir) = [&layout.identity, &legacy_identity]
         .into_iter()
         .find(|dir| ControllerIdentity::exists(dir))
     {
@@ -115,6 +115,7 @@ pub(super) fn refuse_leftovers(config_dir: &Path, layout: &Layout, kit: &Path) -
     Ok(())
 }
 
+/// The generated keys and identities of a cluster, before they are saved.
 struct Made {
     kit: RecoveryKit,
     controller: ControllerIdentity,
@@ -128,7 +129,7 @@ fn make(args: &InitArgs, config_dir: PathBuf, address: String) -> Result<Made> {
     let recovery_key = SealingKey::generate();
     let signing = SigningKey::generate().map_err(lift)?;
 
-    let named = |role, name: &Name| Identity {
+    let identity_of = |role, name: &Name| Identity {
         cluster,
         role,
         name: name.clone(),
@@ -137,12 +138,12 @@ fn make(args: &InitArgs, config_dir: PathBuf, address: String) -> Result<Made> {
     let admin_key = TlsKey::generate().map_err(lift)?;
     let request = admin_key.certificate_request().map_err(lift)?;
     let admin_chain = root
-        .issue_admin(&named(Role::Admin, &args.admin), &request, now)
+        .issue_admin(&identity_of(Role::Admin, &args.admin), &request, now)
         .map_err(lift)?;
     let controller_key = TlsKey::generate().map_err(lift)?;
     let request = controller_key.certificate_request().map_err(lift)?;
     let controller_chain = issuing
-        .issue(&named(Role::Controller, &args.controller), &request, now)
+        .issue(&identity_of(Role::Controller, &args.controller), &request, now)
         .map_err(lift)?;
 
     let seed = ClusterSeed {
@@ -178,7 +179,7 @@ fn make(args: &InitArgs, config_dir: PathBuf, address: String) -> Result<Made> {
     })
 }
 
-/// Writes a first configuration unless there is one. Says whether it did.
+/// Writes an initial configuration unless one exists. Returns whether it was written.
 fn write_config(layout: &Layout, address: &str) -> Result<bool> {
     let path = layout.config();
     if path.exists() {
@@ -189,11 +190,11 @@ fn write_config(layout: &Layout, address: &str) -> Result<bool> {
     Ok(true)
 }
 
-/// All interfaces.
+/// The wildcard address for listening on all interfaces.
 const ANY: &str = "0.0.0.0";
 
-/// Where a controller listens that is reached at that host. A name may stand for several addresses, or for another host's in front of
-/// this one.
+/// Returns the listen address for a controller that is reached at `host`. A host name maps to all interfaces, because
+/// it may resolve to several addresses or to a proxy in front of this host.
 fn interface(host: &str) -> &str {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(_) => host,
@@ -238,7 +239,7 @@ fn config(layout: &Layout, address: &str) -> Result<String> {
     ))
 }
 
-fn report(args: &InitArgs, created: &Created, then: &str) {
+fn report(args: &InitArgs, created: &Created, next_command: &str) {
     let Created {
         layout,
         context,
@@ -256,7 +257,7 @@ fn report(args: &InitArgs, created: &Created, then: &str) {
         ),
     };
     let (host, port) = context.addresses[0].rsplit_once(':').unwrap_or_default();
-    let listens = match interface(host) {
+    let listen_text = match interface(host) {
         _ if !is_written => format!("as set in the existing {}", config.display()),
         ANY => format!(
             "on all interfaces, port {port}, because {host} is a host name; to restrict this, set `listen` in\n\
@@ -273,10 +274,10 @@ fn report(args: &InitArgs, created: &Created, then: &str) {
          \x20                    and delete it from this host.\n\
          Admin context:       {}\n\
          Controller files:    {}, {}\n\
-         Listens:             {listens}\n\
+         Listens:             {listen_text}\n\
          \n\
          Next: {run}\n\
-         Then: {then}\n\
+         Then: {next_command}\n\
          Once a year, when `holdfastctl status` reminds you: holdfastctl admin renew --kit FILE",
         context.cluster_name,
         context.cluster,
@@ -329,7 +330,7 @@ mod tests {
         assert_eq!(
             RecoveryKit::load(&args.recovery_kit).unwrap().cluster,
             kit.cluster,
-            "the kit was touched"
+            "the kit was modified"
         );
     }
 

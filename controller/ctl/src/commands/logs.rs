@@ -24,14 +24,14 @@ use read::{Query, Sink};
 use serde::Serialize;
 use std::{collections::BTreeSet, ffi::OsString, os::unix::ffi::OsStrExt as _, path::Path};
 
-/// The file to which journal entries are restored.
+/// The file to which journald entries are restored.
 const JOURNAL_FILE: &[u8] = b"journald.export";
 
 /// The generations of a source's journal, oldest first.
 struct Stored {
     source: SourceRef,
     journals: Vec<StreamReader>,
-    /// The store is known to lack some of their pages.
+    /// Whether the store is known to lack some of their pages.
     is_incomplete: bool,
 }
 
@@ -67,7 +67,8 @@ pub(crate) async fn run_from_store(args: &LogsArgs) -> Result<()> {
     deliver(open_in_store(recovery, &args.source).await?, &query, args).await
 }
 
-/// False if the sources cannot be listed; the restore of a snapshot then reports the cause.
+/// Whether `source` is a log source. Returns `false` if the sources cannot be listed; the snapshot restore then reports
+/// the cause.
 pub(crate) async fn is_log_source(cluster: &Cluster, source: &SourceRef) -> bool {
     let sources = apply::sources(cluster).await.unwrap_or_default();
     sources
@@ -257,6 +258,7 @@ async fn write(stored: Stored, query: &Query, (to, dry_run): (&Path, bool), form
     verdict(&stored, gaps)
 }
 
+/// Fails with `Partial` if lines may be missing.
 fn verdict(stored: &Stored, gaps: u64) -> Result<()> {
     let source = &stored.source;
     let problem = match gaps {
@@ -308,7 +310,7 @@ fn restore_query(files: &FilesArgs, target: &TargetArgs) -> Result<Query> {
     })
 }
 
-/// A pattern also selects everything below a directory of that name.
+/// Builds the path filter. A pattern also selects everything below a directory of that name.
 fn filter(patterns: &[OsString]) -> PathFilter {
     let own = patterns.iter().map(|pattern| pattern.as_bytes().to_vec());
     let below = own.clone().filter(|pattern| pattern != journald::NAME);
@@ -317,7 +319,7 @@ fn filter(patterns: &[OsString]) -> PathFilter {
     PathFilter::new(all.iter().map(Vec::as_slice))
 }
 
-/// Reads a time with a zone, or a duration before now.
+/// Parses a time with a zone, or a duration before now.
 fn time(text: &str) -> Result<UnixMillis> {
     if let Some(time) = parse_time(text) {
         return Ok(u64::try_from(time.as_millisecond()).unwrap_or(0));

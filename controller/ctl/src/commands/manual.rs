@@ -1,4 +1,5 @@
-//! `completion` and `man`: made from the definition of the command line, so that they fit this very program.
+//! `completion` and `man`: generate shell completions and manual pages from the clap definition, so that they always
+//! match this binary.
 
 use crate::{
     cli::{Cli, ManArgs},
@@ -19,7 +20,7 @@ pub(crate) fn completion(shell: Shell) -> Result<()> {
 
 pub(crate) fn man(args: &ManArgs) -> Result<()> {
     let mut command = Cli::command();
-    // Gives commands below others their whole names.
+    // Gives subcommands their fully qualified names.
     command.build();
     if let Some(dir) = &args.dir {
         std::fs::create_dir_all(dir)
@@ -34,8 +35,8 @@ pub(crate) fn man(args: &ManArgs) -> Result<()> {
     let mut page = &command;
     for name in &args.command {
         page = page.find_subcommand(name).ok_or_else(|| {
-            let what = format!("unknown command {:?}", args.command.join(" "));
-            fault(ErrorKind::NotFound, what).with_hint(format!("{PROGRAM} help"))
+            let problem = format!("unknown command {:?}", args.command.join(" "));
+            fault(ErrorKind::NotFound, problem).with_hint(format!("{PROGRAM} help"))
         })?;
     }
     let mut text = Vec::new();

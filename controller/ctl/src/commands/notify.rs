@@ -1,4 +1,4 @@
-//! `notify test`.
+//! `notify test`: sends a test message to the notification channels.
 
 use crate::{
     cluster::Cluster,
@@ -9,12 +9,13 @@ use holdfast_core::{ErrorKind, Name};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A channel that was tried.
+/// The result of testing one channel.
 #[derive(Serialize)]
 struct Tested {
     channel: String,
+    /// Whether the channel accepted the message.
     taken: bool,
-    /// Why not.
+    /// The reason why the delivery failed.
     error: Option<String>,
 }
 
@@ -40,8 +41,8 @@ pub(crate) async fn test(cluster: &Cluster, channel: Option<&Name>, format: Form
     let request = v1::TestChannelsRequest {
         channel: channel.map(ToString::to_string).unwrap_or_default(),
     };
-    let answer = cluster.control().test_channels(request).await?.into_inner();
-    let tested = answer.channels.into_iter().map(|tested| Tested {
+    let response = cluster.control().test_channels(request).await?.into_inner();
+    let tested = response.channels.into_iter().map(|tested| Tested {
         channel: tested.name,
         taken: tested.error.is_empty(),
         error: Some(tested.error).filter(|error| !error.is_empty()),

@@ -109,12 +109,12 @@ pub(super) async fn put(cluster: &Cluster, plan: &RecoveryPlan) -> Result<(bool,
         request_id: request_id(),
         document: plan.to_json().map_err(invalid)?,
     };
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.put_recovery_plan(request).await }
     });
-    let answer = answer.await?.into_inner();
-    Ok((answer.created, answer.changed))
+    let response = response.await?.into_inner();
+    Ok((response.created, response.changed))
 }
 
 pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
@@ -122,11 +122,11 @@ pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
         request_id: request_id(),
         name: name.to_string(),
     };
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.delete_recovery_plan(request).await }
     });
-    answer.await.map(|_| ())
+    response.await.map(|_| ())
 }
 
 async fn run_plan(cluster: &Cluster, args: RunPlanArgs) -> Result<()> {
@@ -146,7 +146,7 @@ async fn run_plan(cluster: &Cluster, args: RunPlanArgs) -> Result<()> {
     );
     confirm(&question, args.yes || args.dry_run, args.follow.output.output)?;
     let request = v1::StartRecoveryRunRequest {
-        // 0 would select the newest state.
+        // A time of 0 would select the newest state.
         at: at.map_or(0, |at| at.max(1)),
         skip: args.skip,
         force: args.force,
@@ -166,19 +166,19 @@ fn start_request(plan: &Name, kind: RunKind) -> v1::StartRecoveryRunRequest {
 }
 
 async fn start(cluster: &Cluster, request: v1::StartRecoveryRunRequest) -> Result<String> {
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.start_recovery_run(request).await }
     });
-    Ok(answer.await?.into_inner().run)
+    Ok(response.await?.into_inner().run)
 }
 
 async fn control(cluster: &Cluster, request: v1::ControlRecoveryRunRequest) -> Result<String> {
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.control_recovery_run(request).await }
     });
-    Ok(answer.await?.into_inner().run)
+    Ok(response.await?.into_inner().run)
 }
 
 async fn result(cluster: &Cluster, id: &str, detach: bool) -> Result<RunReport> {
@@ -200,11 +200,11 @@ async fn conclude(cluster: &Cluster, id: &str, args: FollowArgs) -> Result<()> {
     }
 }
 
-/// Asks only a person at a terminal.
+/// Asks for confirmation, but only in an interactive session.
 fn confirm(question: &str, is_confirmed: bool, format: Format) -> Result<()> {
-    let is_person =
+    let is_interactive =
         matches!(format, Format::Table | Format::Wide) && stdin().is_terminal() && stdout().is_terminal();
-    if is_confirmed || !is_person {
+    if is_confirmed || !is_interactive {
         return Ok(());
     }
     output::report(&format!("{} [y/N] ", holdfast_core::escape(question)));

@@ -1,4 +1,4 @@
-//! `recover`: everything back from one store and the recovery kit, with no controller.
+//! `recover`: lists and restores snapshots from one store and the recovery kit, without a controller.
 
 pub(super) mod findings;
 mod locked;
@@ -28,17 +28,17 @@ use std::{
     sync::Arc,
 };
 
-/// Most entries of a directory in which a store is looked for: that of an admin has a few.
+/// Maximum number of directory entries that are searched for a store. An administrator's directory has only a few.
 const ENTRIES_LOOKED_AT: usize = 1000;
 
-/// A snapshot as the store itself tells.
+/// A snapshot as described by its root object in the store.
 #[derive(Debug, Serialize)]
 struct RecoveredRow {
     id: SnapshotId,
     source: SourceRef,
     sequence: u64,
     partial: bool,
-    /// The store lacks some of its content.
+    /// Whether the store lacks some of its content.
     incomplete: bool,
     vault: VaultId,
     started_at: Option<String>,
@@ -118,12 +118,12 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     let Some(snapshot) = &args.snapshot else {
         return list(&read(store, &kit).await?, args.output.output).await;
     };
-    let wanted = snapshot.parse().map_err(|e| {
+    let id = snapshot.parse().map_err(|e| {
         invalid(format!("{snapshot:?} is not a snapshot ID ({e})"))
             .with_hint("holdfastctl recover --from STORE --kit FILE --list")
     })?;
-    let mut recovery = Recovery::open_one(store, &kit, wanted).await.map_err(lift)?;
-    let found = recovery.snapshot(wanted).await;
+    let mut recovery = Recovery::open_one(store, &kit, id).await.map_err(lift)?;
+    let found = recovery.snapshot(id).await;
     let options = restore::request::recovery_options(&args.target);
     let target = options.target()?.or_else(|| options.implied_target());
     if let Ok(found) = &found
@@ -132,7 +132,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         recovery.read_journal(found).await.map_err(lift)?;
     }
     findings::warn_refused(recovery.refused());
-    let found = found.map_err(|error| findings::explain(&recovery, wanted, lift(error)))?;
+    let found = found.map_err(|error| findings::explain(&recovery, id, lift(error)))?;
     findings::warn_gaps(&recovery.missing_roots(), Some(&found.root().clear.source));
     let replay = redis_replay(args, &recovery, &found).await?;
     let recover_to = match replay {
@@ -223,7 +223,7 @@ fn recover_to(
     }))
 }
 
-/// Opens a store with a kit, and warns of what cannot be used.
+/// Opens a store with a recovery kit, and warns about unusable objects.
 pub(super) async fn open(
     from: &str,
     credentials: Option<&Path>,
@@ -291,11 +291,11 @@ async fn list(recovery: &Recovery, format: Format) -> Result<()> {
             "note: {source} has a journal and no snapshots; to recover a log source, specify it instead of a snapshot"
         );
     }
-    // Scripts hear nothing of a store that is whole.
-    let is_whole = gaps.as_ref().is_ok_and(|gaps| *gaps == Default::default());
+    // If the store is complete, print the note only on a terminal, so that scripts get no extra output.
+    let is_complete = gaps.as_ref().is_ok_and(|gaps| *gaps == Default::default());
     if let Some(at) = recovery
         .catalog_time()
-        .filter(|_| !is_whole || std::io::stderr().is_terminal())
+        .filter(|_| !is_complete || std::io::stderr().is_terminal())
     {
         message!(
             "note: the newest copy of the catalog in this store was written at {}",
@@ -315,7 +315,8 @@ fn no_bucket_store(error: StoreError) -> Fault {
     }
 }
 
-/// What there is in the place of a store: a disk that is not mounted, and a directory above or below the right one, look alike to it.
+/// Explains why no store was found at `path`. An unmounted disk and a directory above or below the store all cause the
+/// same error.
 fn no_store(path: &Path, error: StoreError) -> Fault {
     if error.is_denied() {
         return lift(error).with_hint(Cause::Unreadable.hint());
@@ -347,7 +348,7 @@ fn no_store(path: &Path, error: StoreError) -> Fault {
     }
 }
 
-/// The directory that a store's location means.
+/// Converts a store location, which is a path or a `file://` URL, to a directory.
 fn location(text: &str) -> Result<PathBuf> {
     let path = match text.split_once("://") {
         None => text,

@@ -1,4 +1,4 @@
-//! `restore`: to this machine with the admin's keys, or on an agent's host by its agent.
+//! `restore`: restores a snapshot to this machine with the administrator's keys, or to another host through its agent.
 
 pub(super) mod by_kind;
 mod command;
@@ -55,7 +55,7 @@ pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
         };
     }
     let chosen = select(cluster, &mut request).await?;
-    // A replay of WAL reaches the same state from any snapshot.
+    // WAL replay reaches the same state from any snapshot, so it needs no rollback check.
     if chosen.recover_to.is_none() && (request.files.overwrites() || args.delete || args.redis.replace) {
         refuse_rollback(cluster, &request.address, chosen.snapshot.root().clear.snapshot).await?;
     }
@@ -115,7 +115,7 @@ pub(super) async fn here(restore: &LocalRestore, files: &FilesArgs, format: Form
                 let _ = answer.send(confirm::approve(&planned, &origin, files, format).await);
                 ticker = Ticker::start("restore", Arc::clone(&progress));
             }
-            // Workers finish what they hold; files are whole, or not there, or go on with the next --in-place.
+            // Workers finish their current items. Each file is then complete, absent, or resumable with `--in-place`.
             _ = tokio::signal::ctrl_c() => cancel.store(true, Ordering::Relaxed),
         }
     };

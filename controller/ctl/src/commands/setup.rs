@@ -95,7 +95,7 @@ fn host_name() -> Result<Name> {
     })
 }
 
-/// Refuses before anything is written.
+/// Checks this host's prerequisites before anything is written.
 fn check_host(allow: &[PathBuf]) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Err(invalid("setup must run as root"));
@@ -135,7 +135,7 @@ fn start(unit: &str) -> Result<()> {
     )
 }
 
-/// Passes the token through a pipe, so that it is never stored.
+/// Runs `holdfast-agent join`. The token is passed through a pipe, so that it is never stored.
 fn join(token: &str, allow: &[PathBuf]) -> Result<()> {
     let failed = || io(format!("run {AGENT_PROGRAM}"));
     let mut command = Command::new(AGENT_PROGRAM);

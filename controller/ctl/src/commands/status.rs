@@ -1,4 +1,4 @@
-//! `status`: the cluster at a glance.
+//! `status`: prints an overview of the cluster.
 
 mod proof;
 mod standbys;
@@ -19,7 +19,7 @@ use serde::Serialize;
 use standbys::Standby;
 use std::collections::BTreeMap;
 
-/// Followed sources that are listed without `-o wide`.
+/// Maximum number of sources with a stream that are listed without `-o wide`.
 const STREAMS_SHOWN: usize = 10;
 
 /// The cluster's state in its stable JSON form.
@@ -59,7 +59,7 @@ pub(crate) struct Status {
     sources_tested: u64,
     sources_untested: u64,
     sources_on_one_disk: u64,
-    /// Of controllers, as agents are told them.
+    /// The controller addresses that are advertised to agents.
     pub(super) addresses: Vec<String>,
     pub(super) certificates: Vec<Certificate>,
     /// The number of sources in each state; empty if the controller predates states.
@@ -70,20 +70,21 @@ pub(crate) struct Status {
     sources_in_time: u64,
     /// Overdue sources.
     sources_late: u64,
-    /// Without a schedule.
+    /// Sources without a schedule.
     sources_unplanned: u64,
-    /// Whose newest snapshot is the oldest.
+    /// The source whose newest snapshot is the oldest.
     oldest_source: Option<String>,
     oldest_at: Option<String>,
     /// When a snapshot was last restored as a test.
     tested_at: Option<String>,
-    /// When all stored data had been read again.
+    /// When the last full read of the stored data finished.
     scrubbed_at: Option<String>,
-    /// How many of the warnings, which are first, say that data is not protected as promised.
+    /// Number of warnings that report data as not protected as promised. They come first in `warnings`.
     broken: u64,
-    /// Of each PostgreSQL source that has a snapshot, and of each other followed source that has data.
+    /// The latest recovery point of each PostgreSQL source with a snapshot, and of each other streamed source with
+    /// data.
     pub(crate) recoverable: Vec<Recoverable>,
-    /// The followed sources, those with a problem first.
+    /// The sources with a stream, those with a problem first.
     pub(crate) streams: Vec<StreamRow>,
     #[serde(skip)]
     oldest_millis: u64,
@@ -104,7 +105,7 @@ pub(super) struct Store {
     pub(super) free_bytes: u64,
     total_bytes: u64,
     reserve_bytes: u64,
-    /// If it fills on as in the last weeks.
+    /// When the store will be full, at the growth rate of recent weeks.
     full_at: Option<String>,
     #[serde(skip)]
     full_millis: u64,
@@ -151,14 +152,14 @@ impl From<v1::SourceProtection> for Protection {
     }
 }
 
-/// Until when a PostgreSQL source could be recovered now.
+/// The latest time to which a source could currently be recovered.
 #[derive(Debug, Serialize)]
 pub(crate) struct Recoverable {
     pub(crate) source: String,
     pub(crate) until: Option<String>,
     pub(super) reason: String,
     pub(super) text: String,
-    /// None: nothing is wrong.
+    /// `None` if there is no problem.
     pub(super) remedy: Option<String>,
 }
 
@@ -310,14 +311,14 @@ impl TryFrom<v1::StoreStatus> for Store {
 }
 
 impl Status {
-    /// Whether nothing is broken and every source that is not retired is protected.
+    /// Whether there is no critical warning and every source that is not retired is protected.
     pub(crate) fn is_all_protected(&self) -> bool {
         let count = |state| self.sources_by_state.get(state).copied().unwrap_or_default();
         self.broken == 0 && count("protected") > 0 && count("protected") + count("retired") == self.sources
     }
 }
 
-/// Asks the cluster.
+/// Fetches the status from the controller, and saves the controller addresses that it lists.
 pub(super) async fn ask(cluster: &Cluster) -> Result<Status> {
     let answer = retry(|| async { cluster.control().status(v1::StatusRequest {}).await }).await?;
     let status: Status = answer.into_inner().try_into()?;
@@ -327,15 +328,15 @@ pub(super) async fn ask(cluster: &Cluster) -> Result<Status> {
     Ok(status)
 }
 
-/// Asks the cluster, and adds the certificates of this machine's context.
+/// Fetches the status, and adds the certificates of this machine's context.
 pub(crate) async fn report(cluster: &Cluster) -> Result<Status> {
     let mut status = ask(cluster).await?;
-    let own = certificates::of_context(&cluster.context, SystemClock.wall()).map_err(lift)?;
-    status.certificates.splice(0..0, own);
-    // Behind those that say what is broken.
-    let told = status.certificates.iter().filter_map(Certificate::warning);
-    status.alerts.extend(told.clone().map(Alert::warning));
-    status.warnings.extend(told);
+    let local_certificates = certificates::of_context(&cluster.context, SystemClock.wall()).map_err(lift)?;
+    status.certificates.splice(0..0, local_certificates);
+    // Append these, because the critical warnings must come first.
+    let expiry_warnings = status.certificates.iter().filter_map(Certificate::warning);
+    status.alerts.extend(expiry_warnings.clone().map(Alert::warning));
+    status.warnings.extend(expiry_warnings);
     Ok(status)
 }
 
@@ -353,32 +354,33 @@ pub(crate) async fn run(cluster: &Cluster, is_check: bool, format: Format) -> Re
     Ok(())
 }
 
-/// First what people ask: is everything protected, how old is what comes back, does it come back, how long is there room.
-fn text(s: &Status, is_wide: bool) -> String {
-    let ago = |millis: u64| words(s.now_millis.saturating_sub(millis));
-    let mut text = format!("{}: {}\n", s.name, headline(s));
-    if let Some(source) = &s.oldest_source {
+/// Formats the status as text. The main questions come first: whether everything is protected, how old the backups are,
+/// whether restores were tested, and how long the free space will last.
+fn text(status: &Status, is_wide: bool) -> String {
+    let ago = |millis: u64| words(status.now_millis.saturating_sub(millis));
+    let mut text = format!("{}: {}\n", status.name, headline(status));
+    if let Some(source) = &status.oldest_source {
         text.push_str(&format!(
             "backups    least recent: {source}, {} old\n",
-            ago(s.oldest_millis)
+            ago(status.oldest_millis)
         ));
     }
-    text.push_str(&match s.tested_millis {
+    text.push_str(&match status.tested_millis {
         0 => "tested     no test restore has been run\n".into(),
         at => format!("tested     last test restore {} ago\n", ago(at)),
     });
-    text.push_str(&s.untested_lines(is_wide));
-    if s.scrubbed_millis > 0 {
+    text.push_str(&status.untested_lines(is_wide));
+    if status.scrubbed_millis > 0 {
         text.push_str(&format!(
             "verified   last full read of the primary store {} ago\n",
-            ago(s.scrubbed_millis)
+            ago(status.scrubbed_millis)
         ));
     }
-    if s.members.len() > 1 {
-        text.push_str(&cluster_lines(s));
+    if status.members.len() > 1 {
+        text.push_str(&cluster_lines(status));
     }
-    for store in &s.stores {
-        let full = match store.full_millis.checked_sub(s.now_millis) {
+    for store in &status.stores {
+        let full = match store.full_millis.checked_sub(status.now_millis) {
             Some(left @ 1..) if store.full_millis > 0 => format!("; full in {}", words(left)),
             _ => String::new(),
         };
@@ -393,29 +395,29 @@ fn text(s: &Status, is_wide: bool) -> String {
             bytes(store.total_bytes),
         ));
     }
-    text.extend(s.copies.iter().map(StoreRow::line));
-    text.push_str(&s.rule_3_2_1_1_0.lines());
-    text.extend(s.standbys.iter().map(Standby::line));
+    text.extend(status.copies.iter().map(StoreRow::line));
+    text.push_str(&status.rule_3_2_1_1_0.lines());
+    text.extend(status.standbys.iter().map(Standby::line));
     let shown = if is_wide { usize::MAX } else { STREAMS_SHOWN };
-    text.extend(s.streams.iter().take(shown).map(StreamRow::line));
-    if s.streams.len() > shown {
+    text.extend(status.streams.iter().take(shown).map(StreamRow::line));
+    if status.streams.len() > shown {
         text.push_str(&format!(
             "stream     and {} more; see -o wide\n",
-            s.streams.len() - shown
+            status.streams.len() - shown
         ));
     }
     text.push_str(&format!(
         "agents     {} of {} connected\n\
          sources    {} ({} without a snapshot, {} without a schedule)\n\
          snapshots  {}\njobs       {} running, {} failed in the last 24 hours\n",
-        s.agents_connected,
-        s.agents,
-        s.sources,
-        s.sources_unprotected,
-        s.sources_unplanned,
-        s.snapshots,
-        s.jobs_running,
-        s.jobs_failed_last_day,
+        status.agents_connected,
+        status.agents,
+        status.sources,
+        status.sources_unprotected,
+        status.sources_unplanned,
+        status.snapshots,
+        status.jobs_running,
+        status.jobs_failed_last_day,
     ));
     if is_wide {
         for Protection {
@@ -423,7 +425,7 @@ fn text(s: &Status, is_wide: bool) -> String {
             state,
             reason,
             ..
-        } in &s.protection
+        } in &status.protection
         {
             let reason = reason
                 .as_ref()
@@ -432,19 +434,20 @@ fn text(s: &Status, is_wide: bool) -> String {
             text.push_str(&format!("{state:<10} {source}{reason}\n"));
         }
         let is_listed = |found: &&Recoverable| {
-            s.streams
+            status
+                .streams
                 .iter()
                 .any(|stream| stream.source == found.source && stream.kind != "postgres")
         };
-        for found in s.recoverable.iter().filter(|found| !is_listed(found)) {
+        for found in status.recoverable.iter().filter(|found| !is_listed(found)) {
             text.push_str(&format!("postgres   {}: {}\n", found.source, found.text));
         }
         text.push_str(&format!(
             "cluster    {}\ncontroller version {}, node {}, leader {}, catalog index {}\n",
-            s.cluster, s.version, s.node, s.leader, s.applied_index
+            status.cluster, status.version, status.node, status.leader, status.applied_index
         ));
     }
-    for warning in &s.warnings {
+    for warning in &status.warnings {
         text.push_str(&format!("warning    {warning}\n"));
     }
     text
@@ -469,39 +472,39 @@ pub(super) async fn of_controllers(cluster: &Cluster, format: Format) -> Result<
     })
 }
 
-fn cluster_lines(s: &Status) -> String {
-    let tolerance = s.failure_tolerance.iter().map(ToleranceRow::line);
-    let members = s.members.iter().map(|member| member.line(s.now_millis));
+fn cluster_lines(status: &Status) -> String {
+    let tolerance = status.failure_tolerance.iter().map(ToleranceRow::line);
+    let members = status.members.iter().map(|member| member.line(status.now_millis));
     tolerance
         .chain(members)
-        .chain(s.sites.iter().map(SiteRow::line))
+        .chain(status.sites.iter().map(SiteRow::line))
         .collect()
 }
 
-/// Whether everything is protected.
-fn headline(s: &Status) -> String {
-    if s.sources == 0 {
+/// The first line of the output, which states whether everything is protected.
+fn headline(status: &Status) -> String {
+    if status.sources == 0 {
         return "nothing is backed up yet; define a source: holdfastctl apply -f FILE".into();
     }
-    if s.broken > 0 {
+    if status.broken > 0 {
         return format!(
             "{}; most urgent: {}",
-            output::count_of(s.broken, "problem"),
-            s.warnings.first().map_or("", String::as_str)
+            output::count_of(status.broken, "problem"),
+            status.warnings.first().map_or("", String::as_str)
         );
     }
-    let count = |state| s.sources_by_state.get(state).copied().unwrap_or_default();
-    if s.is_all_protected() {
-        return format!("everything is protected{}", s.qualification());
+    let count = |state| status.sources_by_state.get(state).copied().unwrap_or_default();
+    if status.is_all_protected() {
+        return format!("everything is protected{}", status.qualification());
     }
-    if s.sources_by_state.is_empty() {
+    if status.sources_by_state.is_empty() {
         return format!(
             "{} of {} with a recent backup",
-            s.sources_in_time,
-            output::count_of(s.sources, "source")
+            status.sources_in_time,
+            output::count_of(status.sources, "source")
         );
     }
-    let others = s
+    let others = status
         .sources_by_state
         .iter()
         .filter(|(state, count)| *state != "protected" && **count > 0);
@@ -509,9 +512,9 @@ fn headline(s: &Status) -> String {
     format!(
         "{} of {} protected, {}{}; details: holdfastctl status -o wide",
         count("protected"),
-        output::count_of(s.sources, "source"),
+        output::count_of(status.sources, "source"),
         others.join(", "),
-        s.qualification()
+        status.qualification()
     )
 }
 

@@ -1,4 +1,4 @@
-//! `store`, `snapshot protect`, and what `apply`, `get` and `delete` do with stores.
+//! The commands `store` and `snapshot protect`, and the store operations of `apply`, `get` and `delete`.
 
 pub(crate) mod gc;
 pub(crate) mod takeover;
@@ -80,7 +80,7 @@ async fn prune(cluster: &Cluster, name: &Name, yes: bool, make_room: bool, forma
     };
     output::report_as(&pruned, format, || {
         let listed: String = found.listed.iter().map(|line| format!("{line}\n")).collect();
-        let what = format!(
+        let amount = format!(
             "{} snapshots or WAL pages and {} ({})",
             found.roots,
             count_of(found.packs, "pack"),
@@ -88,9 +88,9 @@ async fn prune(cluster: &Cluster, name: &Name, yes: bool, make_room: bool, forma
         );
         match (found.roots + found.packs, yes) {
             (0, _) => format!("store {name}: nothing to delete\n"),
-            (_, true) => format!("{listed}store {name}: deleted {what}\n"),
+            (_, true) => format!("{listed}store {name}: deleted {amount}\n"),
             (_, false) => format!(
-                "{listed}store {name}: would delete {what}\nTo delete them, run: holdfastctl store prune {name} --yes\n"
+                "{listed}store {name}: would delete {amount}\nTo delete them, run: holdfastctl store prune {name} --yes\n"
             ),
         }
     })
@@ -115,15 +115,17 @@ pub(crate) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()>
         confirmed: args.yes,
     };
     let locked = cluster.control().protect_snapshot(request).await?.into_inner();
-    let what = format!(
+    let lock_summary = format!(
         "{} in {} until {}",
         bytes(locked.bytes),
         locked.stores.join(", "),
         output::short_time(until)
     );
     if !args.yes {
-        return Err(invalid(format!("this would lock {what}, which cannot be undone"))
-            .with_hint("add --yes to confirm"));
+        return Err(
+            invalid(format!("this would lock {lock_summary}, which cannot be undone"))
+                .with_hint("add --yes to confirm"),
+        );
     }
     let protected = Protected {
         snapshot,
@@ -132,11 +134,11 @@ pub(crate) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()>
         bytes: locked.bytes,
     };
     output::report_as(&protected, args.output.output, || {
-        format!("snapshot {snapshot}: protected; locked {what}\n")
+        format!("snapshot {snapshot}: protected; locked {lock_summary}\n")
     })
 }
 
-/// Whether it was created, and whether changed.
+/// Creates or updates a store. Returns `(created, changed)`.
 pub(super) async fn put(cluster: &Cluster, store: &StoreDocument) -> Result<(bool, bool)> {
     let request = v1::PutStoreRequest {
         request_id: request_id(),

@@ -17,9 +17,9 @@ use holdfast_core::{ErrorKind, message, report};
 use std::{net::IpAddr, sync::Arc, time::Duration};
 use tower::ServiceExt as _;
 
-/// Size of a submitted form.
+/// Maximum size of a submitted form.
 const FORM_MAX: usize = 64 * 1024;
-/// Time until a response begins. The body of a download is not limited.
+/// Maximum time until a response begins. The body of a download is not limited.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How much of axum's explanation for a rejected request is shown.
 const REJECTION_MAX: usize = 4096;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 pub(super) const DAYS: usize = 30;
 pub(super) const DAY: UnixMillis = 24 * 3600 * 1000;
-/// Pages of jobs read for the history: enough for a daily backup of about 1,300 sources. Earlier days are shown as not
-/// loaded.
+/// Maximum number of pages of jobs read for the history: enough for a daily backup of about 1,300 sources. Earlier days
+/// are shown as not loaded.
 pub(super) const PAGES_MAX: usize = 40;
 
 pub(super) struct History {

@@ -14,9 +14,9 @@ use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
 
 const PAGE_SIZE: usize = 30;
-/// Pages of jobs read for the list, which is reloaded every few seconds.
+/// Maximum number of pages of jobs read for the list, which is reloaded every few seconds.
 const PAGES_MAX: usize = 5;
-/// Unfinished jobs shown at once. Each costs one call for its progress.
+/// Maximum number of unfinished jobs shown. Each costs one call for its progress.
 const ACTIVE_MAX: usize = 30;
 
 #[derive(Default, Deserialize)]
@@ -138,7 +138,7 @@ async fn with_progress(cluster: &Cluster, job: JobRow) -> JobView {
     }
 }
 
-/// The first message of the job's stream is its current state.
+/// Fetches the job's current state, which is the first message of its stream.
 async fn current(cluster: &Cluster, id: JobId) -> Result<JobView> {
     let request = v1::WatchJobRequest {
         job: bytes_of(id.as_bytes()),

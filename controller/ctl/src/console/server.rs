@@ -7,9 +7,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::Semaphore};
 
-/// Open connections. A browser uses about six; further ones wait in the listen queue.
+/// Maximum number of open connections. A browser uses about six; additional ones wait in the listen queue.
 const CONNECTIONS_MAX: usize = 128;
-/// Size of a request line with its headers.
+/// Maximum size of a request line with its headers.
 const HEAD_MAX: usize = 64 * 1024;
 /// How long a connection may stay idle, or take to send a request's head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(20);

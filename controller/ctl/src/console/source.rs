@@ -23,7 +23,7 @@ use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
 
 const PAGE_SIZE: usize = 10;
-/// Snapshots in the size and duration charts.
+/// Maximum number of snapshots in the size and duration charts.
 const CHARTED_MAX: usize = 60;
 const JOBS_SHOWN: usize = 5;
 const PERIODS_SHOWN: usize = 20;
@@ -77,12 +77,12 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
             .collect();
         Value::from(Serde(Bars::new(&values, show)))
     };
-    let fates = plan.as_deref().unwrap_or_default();
+    let decisions = plan.as_deref().unwrap_or_default();
     let rows = Paged::of(snapshots.iter().collect(), selection.page, PAGE_SIZE).map(|row: &SnapshotRow| {
         context! {
             snapshot => Value::from(Serde(row)),
             duration => duration(row),
-            fate => Value::from(Serde(fates.iter().find(|fate| fate.snapshot == row.id))),
+            fate => Value::from(Serde(decisions.iter().find(|fate| fate.snapshot == row.id))),
         }
     });
     let values = context! {

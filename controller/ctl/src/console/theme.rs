@@ -8,7 +8,7 @@ use crate::error::invalid;
 use axum::{Form, http::header, response::IntoResponse as _};
 use serde::Deserialize;
 
-/// The choice is not secret, so it outlives the launch.
+/// Lifetime of the theme cookie. The choice is not secret, so it may outlive the console's process.
 const KEPT_SECONDS: u32 = 365 * 24 * 3600;
 
 #[derive(Deserialize)]

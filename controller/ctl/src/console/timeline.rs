@@ -10,7 +10,7 @@ use holdfast_restore::postgres::contents;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// Snapshots drawn; the axis begins at the oldest of them.
+/// Maximum number of snapshots drawn. The axis begins at the oldest of them.
 const MARKS_MAX: usize = 500;
 /// A WAL segment's name has this many hexadecimal digits.
 const SEGMENT_NAME_LEN: usize = 24;
@@ -18,7 +18,7 @@ const SEGMENT_NAME_LEN: usize = 24;
 /// The first and last time of a period.
 type Period = (UnixMillis, UnixMillis);
 
-/// What a source's journal holds.
+/// The periods that a source's journal covers.
 #[derive(Default)]
 pub(super) struct Archive {
     /// The periods of consecutive WAL segments; none unless it is the journal of PostgreSQL.

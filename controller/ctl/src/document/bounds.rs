@@ -4,13 +4,14 @@ use crate::error::{Result, invalid};
 use saphyr_parser::{Event, Parser};
 use std::collections::HashMap;
 
-/// Deepest nesting. Valid documents need fewer than ten levels.
+/// Maximum nesting depth. Valid documents need fewer than ten levels.
 const DEPTH_MAX: usize = 32;
-/// Largest size after aliases are expanded, in bytes.
+/// Maximum size after aliases are expanded, in bytes.
 const EXPANDED_MAX: usize = 32 << 20;
 /// Size charged for each node, in addition to its text.
 const NODE_SIZE: usize = 32;
-/// Most brackets and aliases in a text that cannot be measured. This bounds its depth and expansion.
+/// Maximum number of brackets and aliases in a text that this parser rejects and so cannot measure. This bounds its
+/// depth and expansion.
 const UNMEASURED_MAX: usize = 512;
 
 pub(super) fn check(text: &str) -> Result<()> {

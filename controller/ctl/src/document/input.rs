@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Most document files in one directory.
+/// Maximum number of document files in one directory.
 const FILES_MAX: usize = 10_000;
 
 /// Returns the documents of all paths in the order in which they are applied, provided that all are valid.
@@ -78,12 +78,12 @@ fn read(file: &Path) -> Result<Vec<Document>> {
     } else {
         durable::read(file, FILE_MAX).map_err(lift)?
     };
-    let named = |mut fault: Fault| {
+    let with_file_name = |mut fault: Fault| {
         fault.message = format!("{}: {}", file.display(), fault.message);
         fault
     };
-    let text = text::decode(&bytes).map_err(|why| named(lift_display(why)))?;
-    let documents = parse(&text).map_err(named)?;
+    let text = text::decode(&bytes).map_err(|error| with_file_name(lift_display(error)))?;
+    let documents = parse(&text).map_err(with_file_name)?;
     if listed_documents(&text)?.is_some() {
         message!(
             "note: {} is the output of `holdfastctl get`; only the `document` field of each item is used",

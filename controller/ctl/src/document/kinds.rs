@@ -1,4 +1,4 @@
-//! Documents of every kind that a file may hold.
+//! Parses a YAML file that contains documents of any kind, and sorts them into the order in which they are applied.
 
 use super::{SourceDocument, bounds, mistakes};
 use crate::error::{invalid, lift_display};
@@ -6,23 +6,23 @@ use holdfast_policy::{GroupDocument, Policy, StoreDocument};
 use holdfast_recovery::RecoveryPlan;
 use serde::Deserialize;
 
-/// A document.
+/// A document of any kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Document {
-    /// What is backed up.
+    /// Data to back up.
     Source(Box<SourceDocument>),
-    /// When, and for how long it is kept.
+    /// A backup schedule and retention rules.
     Policy(Box<Policy>),
     /// Sources that are backed up together.
     Group(Box<GroupDocument>),
-    /// Where copies are kept.
+    /// A secondary store.
     Store(Box<StoreDocument>),
-    /// How an application is recovered.
+    /// A recovery plan for an application.
     Plan(Box<RecoveryPlan>),
 }
 
 impl Document {
-    /// Its kind and name, for people.
+    /// Returns the kind and name, for display.
     #[must_use]
     pub fn title(&self) -> String {
         match self {
@@ -34,10 +34,10 @@ impl Document {
         }
     }
 
-    /// The document as people write it.
+    /// Returns the document as YAML.
     ///
     /// # Errors
-    /// As of [`SourceDocument::to_yaml`].
+    /// Same as [`SourceDocument::to_yaml`].
     pub fn to_yaml(&self) -> crate::error::Result<String> {
         match self {
             Self::Source(source) => source.to_yaml(),
@@ -49,7 +49,7 @@ impl Document {
     }
 }
 
-/// What is looked at first.
+/// The `kind` field of a document, which is read first to choose the document's type.
 #[derive(Deserialize)]
 struct Kind {
     #[serde(default)]
@@ -72,15 +72,16 @@ fn is_policy(kind: &str) -> bool {
     kind.eq_ignore_ascii_case("policy")
 }
 
-/// The documents of a text as far as their form goes, until the first mistake. An empty one, as a trailing `---` makes one, is none.
+/// Deserialises the documents of `text` without validating them, and stops after the first error. Empty documents, such
+/// as after a trailing `---`, are skipped.
 pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_norway::Error>> {
     let kinds = serde_norway::Deserializer::from_str(text).map(|part| Option::<Kind>::deserialize(part).ok());
     let mut kinds = kinds.fuse();
-    // Behind a mistake the parser finds the same one for ever.
-    let mut is_over = false;
+    // After an error, the parser would return the same error forever.
+    let mut has_failed = false;
     let parts = serde_norway::Deserializer::from_str(text).enumerate();
     let documents = parts.map_while(move |(number, part)| {
-        if is_over {
+        if has_failed {
             return None;
         }
         let kind = kinds.next().flatten().flatten().and_then(|kind| kind.kind);
@@ -98,7 +99,7 @@ pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_no
                 .map(|source| source.map(Box::new).map(Document::Source))
                 .or_else(|error| as_policy(text, number, error))
         };
-        is_over = document.is_err();
+        has_failed = document.is_err();
         Some(document.transpose())
     });
     documents.flatten()
@@ -124,14 +125,15 @@ fn policy(part: serde_norway::Deserializer<'_>) -> Result<Option<Document>, serd
     Ok(policy.map(Box::new).map(Document::Policy))
 }
 
-/// What is no source once more, as a policy or store if it says that it is one: a mistake may have kept its kind from being looked at before.
+/// Retries document `number`, which failed to parse as a source, as the kind that `error` names. A syntax error may
+/// have prevented the first pass from reading `kind`.
 fn as_policy(
     text: &str,
     number: usize,
     error: serde_norway::Error,
 ) -> Result<Option<Document>, serde_norway::Error> {
-    let told = error.to_string();
-    let variant = told
+    let message = error.to_string();
+    let variant = message
         .split_once("unknown variant `")
         .and_then(|(_, rest)| rest.split_once('`'));
     let part = serde_norway::Deserializer::from_str(text).nth(number);
@@ -144,10 +146,10 @@ fn as_policy(
     }
 }
 
-/// Reads all documents of a text. Nothing is returned unless all are good.
+/// Parses and validates all documents in `text`.
 ///
 /// # Errors
-/// `Invalid` with line and suggestion.
+/// `Invalid`, with the line and a suggestion, if any document is invalid.
 pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
     bounds::check(text)?;
     mistakes::refuse_tags(text)?;
@@ -166,7 +168,7 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
                 .map_err(|error| invalid(format!("store {}: {error}", store.name)))?,
             Document::Plan(plan) => plan
                 .check()
-                .map_err(|why| invalid(format!("plan {}: {why}", plan.name)))?,
+                .map_err(|reason| invalid(format!("plan {}: {reason}", plan.name)))?,
             Document::Policy(policy) => policy
                 .check()
                 .map_err(|error| invalid(format!("policy {}: {error}", policy.name)))?,
@@ -180,7 +182,7 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
     in_order(documents)
 }
 
-/// The documents within the output of `get -o yaml` or `get -o json`; none for any other text.
+/// Extracts the documents from the output of `get -o yaml` or `get -o json`. Returns `None` for any other text.
 pub(super) fn listed_documents(text: &str) -> crate::error::Result<Option<String>> {
     #[derive(Deserialize)]
     struct List {
@@ -210,15 +212,16 @@ pub(super) fn listed_documents(text: &str) -> crate::error::Result<Option<String
 /// Sorts documents into the order in which they are applied, and refuses duplicates.
 pub(super) fn in_order(mut documents: Vec<Document>) -> crate::error::Result<Vec<Document>> {
     let mut titles = std::collections::BTreeSet::new();
-    if let Some(twice) = documents.iter().find(|document| !titles.insert(document.title())) {
-        return Err(invalid(format!("{} is defined twice", twice.title())));
+    if let Some(duplicate) = documents.iter().find(|document| !titles.insert(document.title())) {
+        return Err(invalid(format!("{} is defined twice", duplicate.title())));
     }
     if documents.is_empty() {
         return Err(invalid("the input contains no document").with_hint(
             "a document starts with `kind:` and one of Source, Group, Policy, Store and RecoveryPlan",
         ));
     }
-    // Sources name policies, which name sites: what is named is first, in whatever order they were written.
+    // Sources refer to policies, and policies to sites. Apply referenced documents first, regardless of the input
+    // order.
     documents.sort_by_key(|document| match document {
         Document::Store(_) => 0,
         Document::Policy(_) => 1,
@@ -234,7 +237,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::error::Result;
 
-    /// The documents of a text that are of sources.
+    /// Parses `text` and returns only its source documents.
     pub(crate) fn sources(text: &str) -> Result<Vec<SourceDocument>> {
         let documents = parse(text)?.into_iter();
         let sources = documents.filter_map(|document| match document {
@@ -260,13 +263,13 @@ pub(crate) mod tests {
 
     #[test]
     fn mistakes_in_policies_are_told_as_those_in_sources() {
-        for (wrong, right, told, hint) in [
+        for (wrong, right, expected, hint) in [
             ("shedule", "schedule", "line 3", "did you mean `schedule`?"),
             ("policy\n", "Policy\n", "line 1", "did you mean `Policy`?"),
             ("25 * * *", "2 * * *", "schedule", ""),
         ] {
             let fault = parse(&POLICY.replace(right, wrong)).unwrap_err();
-            assert!(fault.message.contains(told), "{fault}");
+            assert!(fault.message.contains(expected), "{fault}");
             assert_eq!(fault.hint.unwrap_or_default(), hint);
         }
         let fault = parse(&POLICY.replace("30 2 *", "* 2 *")).unwrap_err();

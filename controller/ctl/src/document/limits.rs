@@ -1,16 +1,16 @@
-//! The limits of a source as people write them: rates with units, names for classes.
+//! The `limits` section of a source document, with units for rates and names for I/O classes.
 
 use holdfast_core::{HostLimits, IoClass, parse_rate};
 use serde::{Deserialize, Serialize};
 
-/// `limits` of a document; what is left out is not limited.
+/// The `limits` section. An omitted field means no limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Limits {
-    /// What is sent, per second.
+    /// Maximum upload rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     bandwidth: Option<Rate>,
-    /// What is read from files, per second.
+    /// Maximum rate of reading files.
     #[serde(alias = "readRate", skip_serializing_if = "Option::is_none")]
     read_rate: Option<Rate>,
     /// 1 to 100.
@@ -18,13 +18,13 @@ pub(super) struct Limits {
     cpu_weight: Option<u32>,
     #[serde(alias = "ioClass", skip_serializing_if = "Option::is_none")]
     io_class: Option<String>,
-    /// 0 to 7, of best-effort.
+    /// 0 to 7; only for the `best-effort` class.
     #[serde(alias = "ioPriority", skip_serializing_if = "Option::is_none")]
     io_priority: Option<u32>,
 }
 
 impl Limits {
-    /// The limits, each within its bounds.
+    /// Converts the limits, and checks that each is in range.
     pub(super) fn host_limits(&self) -> Result<HostLimits, String> {
         let Self {
             bandwidth,
@@ -44,7 +44,7 @@ impl Limits {
     }
 }
 
-/// Bytes per second: a number of them, or with a unit, as in `20MiB/s`.
+/// Bytes per second, written as a plain number or with a unit, as in `20MiB/s`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RateText", into = "String")]
 struct Rate(u64);
@@ -56,7 +56,7 @@ enum RateText {
     Text(String),
 }
 
-/// Units, binary ones first: rates are shown in the largest that divides them.
+/// Units for formatting, binary ones first. A rate uses the first unit that divides it exactly.
 const UNITS: &[(&str, u64)] = &[
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -92,9 +92,9 @@ mod tests {
 
     fn read(yaml: &str) -> Result<HostLimits, String> {
         let limits: Limits = serde_norway::from_str(yaml).map_err(|error| error.to_string())?;
-        // What is kept means the same.
-        let kept = serde_norway::to_string(&limits).unwrap();
-        assert_eq!(serde_norway::from_str::<Limits>(&kept).unwrap(), limits);
+        // The limits survive a serialisation round trip.
+        let serialised = serde_norway::to_string(&limits).unwrap();
+        assert_eq!(serde_norway::from_str::<Limits>(&serialised).unwrap(), limits);
         limits.host_limits()
     }
 
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn mistakes_are_told_as_what_they_are() {
-        for (yaml, why) in [
+        for (yaml, expected) in [
             ("{bandwidth: 10Mb/s}", "not a unit"),
             ("{bandwidth: fast}", "not a unit"),
             ("{bandwidth: 99999999999GiB}", "too large"),
@@ -154,7 +154,7 @@ mod tests {
             ("{band: 1MiB}", "unknown field"),
         ] {
             let error = read(yaml).unwrap_err();
-            assert!(error.contains(why), "{yaml}: {error}");
+            assert!(error.contains(expected), "{yaml}: {error}");
         }
     }
 }

@@ -1,5 +1,7 @@
-//! What is wrong with a document, in terms of what somebody typed. YAML gives a meaning to characters with which patterns begin, and
-//! other programs put characters in the place of typed ones: a parser's words on that help nobody.
+//! Explains common mistakes in YAML documents, for which the parser's own messages are unhelpful.
+//!
+//! Glob patterns often start with characters that are special in YAML. Editors and other programs also replace typed
+//! characters with look-alikes (*misprints*), such as typographic quotes and no-break spaces.
 
 use super::{SourceDocument, SourceSpec, kinds::read};
 use crate::error::{Result, invalid};
@@ -9,19 +11,19 @@ use serde::Deserialize as _;
 use serde_norway::Value;
 use std::ops::Range;
 
-/// Characters that begin something else than a text in YAML.
+/// Characters that have a special meaning at the start of an unquoted YAML value.
 const INDICATORS: &[char] = &[
     '*', '&', '!', '%', '@', '`', '|', '>', '#', '?', '[', ']', '{', '}', ',',
 ];
 
-/// An error of the parser, with its cause and remedy where they are known.
+/// Converts a parser error to a fault that names the cause and the fix, if they can be determined.
 pub(super) fn explain(text: &str, error: &serde_norway::Error) -> Fault {
-    let spaced = |line: &str| {
+    let replace_tabs = |line: &str| {
         let indented = line.len() - line.trim_start().len();
         let (indent, rest) = line.split_at(indented);
         indent.contains('\t').then(|| indent.replace('\t', "  ") + rest)
     };
-    if let Some(line) = text::guilty_line(text, fails_at, spaced) {
+    if let Some(line) = text::guilty_line(text, fails_at, replace_tabs) {
         return invalid(format!(
             "line {line} is indented with a tab, which YAML does not allow"
         ))
@@ -33,26 +35,27 @@ pub(super) fn explain(text: &str, error: &serde_norway::Error) -> Fault {
     if let Some(line) = text::guilty_line(text, fails_at, quoted) {
         return needs_quotes(text, line);
     }
-    let why = error.to_string();
+    let message = error.to_string();
     // The parser names a Rust type, which means nothing to the user.
-    if let Some((before, after)) = why.split_once("expected struct ") {
+    if let Some((before, after)) = message.split_once("expected struct ") {
         let position = after.find(' ').map_or("", |at| &after[at..]);
         return invalid(format!("{before}expected a mapping of settings{position}")).with_hint(
             "write the settings as `key: value` lines; a command source's command line belongs in agent.toml",
         );
     }
-    match nearest_in(&why) {
-        Some(known) => invalid(&why).with_hint(format!("did you mean `{known}`?")),
-        None => invalid(why),
+    match nearest_in(&message) {
+        Some(known) => invalid(&message).with_hint(format!("did you mean `{known}`?")),
+        None => invalid(message),
     }
 }
 
-/// The line of the first error.
+/// Returns the line of the first parse error.
 fn fails_at(text: &str) -> Option<usize> {
     let error = read(text).find_map(Result::err)?;
     Some(error.location().map_or(0, |at| at.line()))
 }
 
+/// Builds the error for an unquoted value on the 1-based `line`.
 fn needs_quotes(text: &str, line: usize) -> Fault {
     let content = text.lines().nth(line - 1).unwrap_or_default();
     let value = unquoted(content).into_iter().next().unwrap_or(0..content.len());
@@ -63,7 +66,7 @@ fn needs_quotes(text: &str, line: usize) -> Fault {
     .with_hint(format!("put it in quotes: {}", quote(value)))
 }
 
-/// Refuses tags, which no document has: `- !keep this` is the text "this" to YAML.
+/// Refuses YAML tags, which no document uses. YAML would read `- !keep this` as the string "this".
 pub(super) fn refuse_tags(text: &str) -> Result<()> {
     let mut parts =
         serde_norway::Deserializer::from_str(text).map_while(|part| Value::deserialize(part).ok());
@@ -78,14 +81,14 @@ pub(super) fn refuse_tags(text: &str) -> Result<()> {
     }
 }
 
-/// The first line, beginning with 1, with an item that begins with that character and is not in quotes.
-fn line_with(text: &str, begin: char) -> Option<usize> {
-    let has_it = |line: &str| {
+/// Returns the 1-based number of the first line with an unquoted item that starts with `indicator`.
+fn line_with(text: &str, indicator: char) -> Option<usize> {
+    let has_item = |line: &str| {
         unquoted(line)
             .into_iter()
-            .any(|item| line[item].starts_with(begin))
+            .any(|item| line[item].starts_with(indicator))
     };
-    text.lines().position(has_it).map(|line| line + 1)
+    text.lines().position(has_item).map(|line| line + 1)
 }
 
 /// Refuses keys of a source that ask for protection but have no value, because they would be ignored.
@@ -113,7 +116,7 @@ pub(super) fn refuse_empty_keys(text: &str) -> Result<()> {
     Ok(())
 }
 
-/// The source kinds, each with its shortest settings.
+/// The source kinds, each with minimal example settings.
 const SOURCE_KINDS: [(&str, &str); 8] = [
     ("files", "{roots: [/srv]}"),
     ("command", "{}"),
@@ -134,13 +137,13 @@ fn has_tag(value: &Value) -> bool {
     }
 }
 
-/// Refuses roots and patterns that begin or end with what another program put there, unless they are in quotes.
+/// Refuses unquoted roots and patterns that begin or end with a look-alike character.
 pub(super) fn refuse_misprints(text: &str, document: &SourceDocument) -> Result<()> {
     let Ok(SourceSpec::Files(files)) = document.spec() else {
         return Ok(());
     };
     for value in files.roots.iter().chain(&files.exclude) {
-        // `- #recycle` is an item without a text, and a comment.
+        // YAML reads `- #recycle` as an empty item followed by a comment.
         if let Some(line) = line_with(text, '#').filter(|_| value.is_empty()) {
             return Err(needs_quotes(text, line));
         }
@@ -171,7 +174,7 @@ fn quote(value: &str) -> String {
     serde_json::Value::from(value).to_string()
 }
 
-/// The line with quotes where they are missing.
+/// Returns the line with the missing quotes added, or `None` if none are missing.
 fn quoted(line: &str) -> Option<String> {
     let values = unquoted(line);
     let mut quoted = String::new();
@@ -185,7 +188,7 @@ fn quoted(line: &str) -> Option<String> {
     (!values.is_empty()).then_some(quoted)
 }
 
-/// Items of lists in a line that begin as no text does, and are not in quotes.
+/// Returns the byte ranges of the unquoted list items or values in `line` that start with a special character.
 fn unquoted(line: &str) -> Vec<Range<usize>> {
     let body = line.trim_end();
     let begin = body.len() - body.trim_start().len();
@@ -195,13 +198,13 @@ fn unquoted(line: &str) -> Vec<Range<usize>> {
     if let Some(item) = body[begin..].strip_prefix("- ") {
         let item = item.trim_start();
         let begin = body.len() - item.len();
-        // A comment begins behind a blank.
+        // A comment starts at a `#` that follows a space.
         let len = item.find(" #").filter(|at| *at > 0).unwrap_or(item.len());
         let item = item[..len].trim_end();
-        let odd = item.starts_with(INDICATORS).then(|| begin..begin + item.len());
-        return odd.into_iter().collect();
+        let special = item.starts_with(INDICATORS).then(|| begin..begin + item.len());
+        return special.into_iter().collect();
     }
-    // A value beside its key, such as a schedule.
+    // A value on the same line as its key, such as a schedule.
     if let Some(at) = body.find(": ") {
         let value = body[at + 2..].trim_start();
         if value.starts_with(['*', '@', '%', '`']) {
@@ -213,7 +216,7 @@ fn unquoted(line: &str) -> Vec<Range<usize>> {
     in_brackets(body)
 }
 
-/// The same within `[…]`.
+/// Like `unquoted_values`, for the items of an inline list (`[…]`).
 fn in_brackets(line: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     let mut rest = line.find('[').map_or(line.len(), |at| at + 1);
@@ -222,7 +225,7 @@ fn in_brackets(line: &str) -> Vec<Range<usize>> {
         let item = &line[rest..rest + len];
         let begin = rest + item.len() - item.trim_start().len();
         let item = item.trim();
-        // `[` here begins a list, and `]` ends the one that is read.
+        // Here `[` starts a nested list, and `]` ends the current one.
         if item.starts_with(INDICATORS) && !item.starts_with(['[', '{']) {
             found.push(begin..begin + item.len());
         }
@@ -275,7 +278,7 @@ mod tests {
         let text = document("").replace("exclude:", "exclude: [a, *.tmp, b]");
         let fault = parse(&text).unwrap_err();
         assert!(fault.message.contains("line 6: *.tmp needs quotes"), "{fault}");
-        // Aliases are as good as ever.
+        // Anchors are still accepted.
         let text = document("    - b").replace("exclude:\n", "exclude: &all\n") + "---\n";
         assert!(parse(&text).is_ok());
     }
@@ -283,7 +286,7 @@ mod tests {
     #[test]
     fn what_other_programs_made_of_a_document_is_told() {
         let good = document("    - cache");
-        for (text, line, told) in [
+        for (text, line, expected) in [
             (good.replace("  ", "\t"), 4, "tab"),
             (good.replace("name: ", "name:\u{a0}"), 2, "no-break space"),
             (good.replace("- cache", "- “*.tmp”"), 7, "quotation mark"),
@@ -292,12 +295,12 @@ mod tests {
         ] {
             let fault = parse(&text).unwrap_err();
             assert!(
-                fault.message.contains(&format!("line {line} ")) && fault.message.contains(told),
+                fault.message.contains(&format!("line {line} ")) && fault.message.contains(expected),
                 "{fault}"
             );
         }
         assert!(parse(&good.replace('\n', "\r\n")).is_ok());
-        // Names may have all of it.
+        // Such characters are allowed inside a name or in quotes.
         let named = good.replace("- cache", "- Müller’s – “new” list\n    - \"“quoted”\"");
         assert!(parse(&named).is_ok());
     }

@@ -1,20 +1,20 @@
-//! The settings of a PostgreSQL source as people write them.
+//! The `postgres` section of a source document.
 
 use holdfast_core::{Name, SourceRef};
 use holdfast_proto::v1::PostgresSpec;
 use serde::{Deserialize, Serialize};
 
-/// `postgres` of a document. The connection is configured in agent.toml on its host, and nowhere else.
+/// The settings of a PostgreSQL source. The connection is configured only in agent.toml on the source's host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Postgres {
-    /// The section `[postgres.NAME]` of agent.toml; the source's own name unless it is given.
+    /// Selects the section `[postgres.NAME]` of agent.toml. Defaults to the source's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster: Option<Name>,
-    /// Begin at once instead of after the next spread checkpoint.
+    /// Start the backup immediately instead of waiting for a spread checkpoint.
     #[serde(default, alias = "fastCheckpoint")]
     fast_checkpoint: bool,
-    /// Agents beside the source's own whose servers are of the same cluster.
+    /// Additional agents whose servers belong to the same PostgreSQL cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     members: Vec<Name>,
     /// Stream WAL through a replication slot.
@@ -31,7 +31,7 @@ enum Streaming {
 }
 
 impl Postgres {
-    /// The form of the wire.
+    /// Returns the settings in wire format.
     pub(super) fn spec(&self, source: &SourceRef) -> PostgresSpec {
         PostgresSpec {
             cluster: self.cluster.as_ref().unwrap_or(&source.source).to_string(),
@@ -46,12 +46,12 @@ impl Postgres {
         }
     }
 
-    /// The members that are not the source's own agent, which always is one and may be named.
+    /// Returns the members other than the source's own agent, which is always a member and may also be listed.
     fn others<'a>(&'a self, source: &'a SourceRef) -> impl Iterator<Item = &'a Name> {
         self.members.iter().filter(|member| **member != source.agent)
     }
 
-    /// With what was left out, so that both ways of writing it are the same document.
+    /// Returns the canonical form with defaults filled in, so that equivalent documents compare equal.
     pub(super) fn normal(&self, source: &SourceRef) -> Self {
         Self {
             cluster: Some(self.cluster.clone().unwrap_or_else(|| source.source.clone())),
@@ -71,7 +71,7 @@ mod tests {
     fn spec(text: &str) -> (String, bool) {
         match parse(text).unwrap()[0].spec().unwrap() {
             SourceSpec::Postgres(spec) => (spec.cluster, spec.fast_checkpoint),
-            _ => panic!("a PostgreSQL source was written"),
+            _ => panic!("expected a PostgreSQL source"),
         }
     }
 
@@ -106,7 +106,7 @@ mod tests {
             let document = parse(&text).unwrap().remove(0);
             match document.spec().unwrap() {
                 SourceSpec::Postgres(spec) => (spec.members, document.to_json().unwrap()),
-                _ => panic!("a PostgreSQL source was written"),
+                _ => panic!("expected a PostgreSQL source"),
             }
         };
         assert_eq!(members("[db1, db2]"), members("[db2]"));
@@ -146,7 +146,7 @@ mod tests {
             let fault = parse(&both).unwrap_err();
             assert!(fault.message.contains("postgres"), "{fault}");
         }
-        // Nothing, and what says nothing.
+        // The section is missing or empty.
         for neither in ["", "postgres:\n", "spec: {}\n"] {
             let fault = parse(&format!("kind: Source\nname: a/b\n{neither}")).unwrap_err();
             assert!(fault.hint.is_some_and(|hint| hint.contains("postgres: {}")));

@@ -71,7 +71,7 @@ fn restore(spec: &Value) -> &'static str {
         .as_str()
         .is_some_and(|target| !target.starts_with('/'));
     if is_server {
-        // The options of other kinds than files and PostgreSQL are a JSON text.
+        // For kinds other than files and PostgreSQL, the options are a JSON string.
         let options: Value =
             serde_json::from_str(spec["options"].as_str().unwrap_or_default()).unwrap_or_default();
         let replaces = options["replace"] == true

@@ -1,4 +1,4 @@
-//! Agents.
+//! The JSON and table form of agents.
 
 use super::{id, or_dash, text};
 use crate::{
@@ -10,7 +10,7 @@ use holdfast_net::Fault;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// An agent.
+/// An agent, as `get agents` lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct AgentRow {
     pub(crate) name: String,

@@ -1,4 +1,4 @@
-//! Members, vaults and audit records.
+//! The JSON and table form of cluster members, vaults and audit records.
 
 use super::VaultRow;
 use crate::output::{Row, bytes, count_of, short_time, time};
@@ -79,7 +79,7 @@ impl From<v1::Member> for MemberRow {
 }
 
 impl MemberRow {
-    /// Its problems, as lines of `cluster status`.
+    /// Formats the member's problems as lines of `cluster status`.
     pub(crate) fn warnings(&self) -> String {
         let line = |problem: &String| {
             format!(
@@ -91,7 +91,7 @@ impl MemberRow {
         self.problems.iter().map(line).collect()
     }
 
-    /// Its line in `status`.
+    /// Formats the member's line in `status`.
     pub(crate) fn line(&self, now: u64) -> String {
         let lag = match self.state.as_str() {
             "catching-up" => format!(

@@ -1,4 +1,4 @@
-//! What became of a PostgreSQL cluster that was restored, here or by an agent.
+//! The JSON form of the result of a PostgreSQL restore, whether it ran locally or on an agent.
 
 use super::text;
 use holdfast_proto::v1;
@@ -7,22 +7,23 @@ use serde::Serialize;
 /// A restored cluster, in its stable JSON form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct ClusterReportRow {
-    /// Its data directory.
+    /// The data directory.
     pub(crate) dir: String,
-    /// A server starts from it.
+    /// Whether the restore is complete, so that a server can start from the directory.
     pub(crate) complete: bool,
-    /// It follows its origin, and is not detached from it. Agents build no standbys.
+    /// Whether the cluster is a standby of the original server rather than an independent copy. Agents never create
+    /// standbys.
     #[serde(skip)]
     pub(crate) is_standby: bool,
     system_id: String,
     version: String,
     tablespaces: Vec<TablespaceRow>,
-    /// Where the WAL is kept that lay there before.
+    /// The directory to which the WAL of the replaced cluster was moved.
     pub(crate) wal_aside: Option<String>,
-    /// What the server recovers to when it starts.
+    /// The WAL replay that the server performs when it starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) recovery: Option<RecoveryRow>,
-    /// How far it came, if it was started.
+    /// The server's state, if it was started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) server: Option<ServerRow>,
     pub(crate) damaged_count: u64,
@@ -36,31 +37,31 @@ struct TablespaceRow {
     dir: String,
 }
 
-/// A recovery that a server begins when it starts.
+/// The WAL replay that a restored server performs when it starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct RecoveryRow {
     pub(crate) timeline: u32,
-    /// The last segment of WAL that it has.
+    /// The last WAL segment that is available to it.
     reaches: Option<String>,
     pub(crate) wal_files: u64,
     wal_bytes: u64,
-    /// Segments behind the target that are archived nowhere.
+    /// Segments after the recovery target that are not archived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) missing: Option<String>,
-    /// Segments that are archived nowhere, and came from the cluster that was replaced.
+    /// Unarchived segments that were taken from the replaced cluster.
     pub(crate) taken_over: Vec<String>,
-    /// Segments of that cluster that are archived nowhere either, and are no part of this recovery.
+    /// Unarchived segments of the replaced cluster that this replay does not use.
     pub(crate) left_aside: Vec<String>,
 }
 
-/// A server that was started.
+/// The state of a server that was started on the restored cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct ServerRow {
     /// `ready`, `reading` or `stopped`.
     pub(crate) state: String,
     pub(crate) timeline: u32,
     pub(crate) lsn: String,
-    /// Why it recovered to there, in the server's words.
+    /// Why WAL replay stopped at this position, as reported by the server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) reason: Option<String>,
     pub(crate) log: String,

@@ -1,4 +1,4 @@
-//! Groups and their runs.
+//! The JSON and table form of groups and their runs.
 
 use super::{optional_id, or_dash, source, text};
 use crate::{
@@ -93,7 +93,7 @@ pub(crate) struct GroupRunRow {
     pub(crate) group: String,
     pub(crate) number: u64,
     pub(crate) state: String,
-    /// Why it is not good.
+    /// Why the state is not `good`.
     pub(crate) reason: Option<String>,
     /// None for a scheduled run.
     requested_by: Option<String>,
@@ -104,7 +104,7 @@ pub(crate) struct GroupRunRow {
     spread_ms: u64,
     pub(crate) members: Vec<RunMemberRow>,
     retained_by: Vec<String>,
-    /// No rule retains it.
+    /// Whether the run will be deleted because no retention rule keeps it.
     expires: bool,
     #[serde(skip)]
     pub(crate) started_millis: u64,
@@ -112,7 +112,7 @@ pub(crate) struct GroupRunRow {
     pub(crate) finished_millis: u64,
 }
 
-/// The part of one source in a run.
+/// The result of one member source in a run.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct RunMemberRow {
     pub(crate) source: SourceRef,
@@ -127,7 +127,7 @@ impl GroupRunRow {
         matches!(self.state.as_str(), "good" | "suspect")
     }
 
-    /// Its name and state, and the reason unless it is good.
+    /// Formats the run's name and state, and the reason if the state is not `good`.
     pub(crate) fn summary(&self) -> String {
         let reason = self.reason.as_ref().map(|reason| format!(": {reason}"));
         format!(

@@ -1,4 +1,4 @@
-//! Jobs.
+//! The JSON and table form of jobs.
 
 use super::{
     ClusterReportRow, Stats, TestReportRow, id, limits::LimitsRow, optional_id, or_dash, source, text,
@@ -12,7 +12,7 @@ use holdfast_net::Fault;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A job.
+/// A job, as `get jobs` lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct JobRow {
     pub(crate) id: JobId,
@@ -29,12 +29,12 @@ pub(crate) struct JobRow {
     pub(crate) started_at: Option<String>,
     pub(crate) finished_at: Option<String>,
     pub(crate) stats: Stats,
-    /// The limits that it runs under, or ended under, as its agent read them back.
+    /// The resource limits in effect while the job runs or when it finished, as reported by its agent.
     limits: Option<LimitsRow>,
-    /// What a check or a test restore found.
+    /// The problems that a check or a test restore found.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) findings: Vec<Finding>,
-    /// What a test restore came to.
+    /// The result of a test restore.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) test: Option<TestReportRow>,
     /// The PostgreSQL cluster that was restored.
@@ -44,7 +44,7 @@ pub(crate) struct JobRow {
     pub(crate) created_millis: u64,
 }
 
-/// Something that a check found.
+/// A problem that a check found, with its cause and fix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
     pub(crate) what: String,
@@ -115,13 +115,13 @@ impl JobRow {
         )
     }
 
-    /// What went wrong, or was found.
+    /// Returns the job's error, or else the problem that its test restore found.
     pub(crate) fn trouble(&self) -> Option<String> {
         let found = || self.test.as_ref().and_then(TestReportRow::trouble);
         self.error.clone().or_else(found)
     }
 
-    /// What of its source's limits could not be applied, and why.
+    /// Returns a warning for each of the source's limits that could not be applied.
     pub(crate) fn limit_warnings(&self) -> &[String] {
         self.limits.as_ref().map_or(&[], |limits| &limits.warnings)
     }

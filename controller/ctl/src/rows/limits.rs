@@ -1,4 +1,4 @@
-//! The limits that a job runs under.
+//! The JSON and text form of the resource limits in effect for a job.
 
 use super::text;
 use crate::output::{bytes, count_of};
@@ -6,19 +6,19 @@ use holdfast_proto::v1;
 use serde::Serialize;
 use std::fmt;
 
-/// As the job's agent read them back; `null` is not limited.
+/// The limits as the job's agent read them back after applying them. `null` means unlimited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct LimitsRow {
     bandwidth: Option<u64>,
     read_rate: Option<u64>,
-    /// Worker threads that what follows was read of; 0 when none runs.
+    /// Number of worker threads from which the following values were read; 0 if none is running.
     threads: u32,
     nice: i32,
     cpu_weight: u32,
-    /// `null` while nothing was asked for: as the agent was started.
+    /// `null` if no class was requested, in which case the job inherits the agent's.
     io_class: Option<String>,
     io_priority: Option<u32>,
-    /// What could not be applied, and why.
+    /// The limits that could not be applied, with the reasons.
     pub(super) warnings: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Policies, the runs that they plan, and what becomes of snapshots by them.
+//! The JSON and table form of policies, backup schedules, retention decisions and background tasks.
 
 use super::{id, or_dash, source, text};
 use crate::{
@@ -14,10 +14,10 @@ use serde::Serialize;
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct PolicyRow {
     name: String,
-    /// Sources that have it.
+    /// Number of sources that use the policy.
     sources: u64,
     time_zone: String,
-    /// Nobody applied it.
+    /// Whether the policy is predefined and has never been applied by a user.
     pub(crate) built_in: bool,
     changed_at: Option<String>,
     document: serde_json::Value,
@@ -85,24 +85,24 @@ impl Row for PolicyRow {
     }
 }
 
-/// What is ahead of a source.
+/// The upcoming backups of a source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct ScheduleRow {
     source: SourceRef,
-    /// None where nobody plans for it.
+    /// `None` if the source has no policy.
     policy: Option<String>,
     time_zone: Option<String>,
-    /// When its next runs begin.
+    /// The start times of the next runs.
     next: Vec<String>,
-    /// Why the first of them has not begun although it is due.
+    /// Why the next run has not started although it is due.
     waits_for: Option<String>,
-    /// How often the last planned run has failed.
+    /// Number of failed attempts of the last scheduled run.
     failures: u32,
-    /// The first of the next runs is the last one once more.
+    /// Whether the next run is a retry of the last one.
     is_retry: bool,
-    /// When a run last saved everything.
+    /// The time of the last complete backup.
     whole_at: Option<String>,
-    /// By when there is to be a newer one.
+    /// The time at which the source becomes overdue without a newer complete backup.
     overdue_at: Option<String>,
     priority: Option<String>,
     /// The current interval of an adaptive policy.
@@ -111,6 +111,7 @@ pub(crate) struct ScheduleRow {
     interval_reason: Option<String>,
     #[serde(skip)]
     next_millis: u64,
+    /// `whole_at` in Unix milliseconds.
     #[serde(skip)]
     whole_millis: u64,
 }
@@ -164,7 +165,7 @@ impl Row for ScheduleRow {
     fn cells(&self) -> Vec<String> {
         let state = match (&self.policy, &self.waits_for) {
             (None, _) => "no policy; not backed up automatically".into(),
-            (_, Some(why)) => format!("waiting: {why}"),
+            (_, Some(reason)) => format!("waiting: {reason}"),
             _ if self.is_retry => format!("failed {}; retry scheduled", count_of(self.failures, "time")),
             _ if self.next.is_empty() => "no schedule".into(),
             _ => "scheduled".into(),
@@ -184,16 +185,16 @@ impl Row for ScheduleRow {
     }
 }
 
-/// What a policy does with a snapshot.
+/// A policy's retention decision for one snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct FateRow {
     pub(crate) snapshot: SnapshotId,
     sequence: u64,
     finished_at: Option<String>,
     partial: bool,
-    /// It would be deleted now.
+    /// Whether retention would delete the snapshot now.
     pub(crate) goes: bool,
-    /// Why it stays.
+    /// The reasons why the snapshot is retained.
     stays: Vec<String>,
     #[serde(skip)]
     finished_millis: u64,
@@ -231,7 +232,7 @@ impl Row for FateRow {
     }
 
     fn cells(&self) -> Vec<String> {
-        let (plan, why) = if self.goes {
+        let (plan, reason) = if self.goes {
             ("delete", "no retention rule applies".into())
         } else {
             ("keep", self.stays.join(", "))
@@ -240,21 +241,21 @@ impl Row for FateRow {
             self.snapshot.to_string(),
             short_time(self.finished_millis),
             plan.into(),
-            why,
+            reason,
         ]
     }
 }
 
-/// Something that the leader does by itself.
+/// A background task of the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct TaskRow {
     name: String,
-    /// When it last looked whether there is something to do.
+    /// When the task last checked for work.
     checked_at: Option<String>,
-    /// When there last was, since the controller started.
+    /// When the task last did any work, since the controller started.
     done_at: Option<String>,
     done: Option<String>,
-    /// Why the last try failed.
+    /// Why the last attempt failed.
     error: Option<String>,
     #[serde(skip)]
     done_millis: u64,

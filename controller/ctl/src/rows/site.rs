@@ -1,4 +1,4 @@
-//! The sites of the controllers.
+//! The JSON and table form of the controllers' sites.
 
 use crate::output::Row;
 use holdfast_proto::v1;
@@ -9,10 +9,10 @@ use serde::Serialize;
 pub(crate) struct SiteRow {
     name: String,
     members: Vec<String>,
-    /// The leader is here.
+    /// Whether the leader is at this site.
     active: bool,
     preferred: bool,
-    /// A failback returns here.
+    /// Whether a failback returns leadership to this site.
     home: bool,
     on_loss: String,
     on_loss_now: String,
@@ -45,7 +45,7 @@ impl SiteRow {
         held.join(", ")
     }
 
-    /// Its line in `status`.
+    /// Formats the site's line in `status`.
     pub(crate) fn line(&self) -> String {
         let roles = match self.roles() {
             roles if roles.is_empty() => roles,

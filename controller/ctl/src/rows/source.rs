@@ -1,4 +1,4 @@
-//! Sources.
+//! The JSON and table form of sources.
 
 use super::{TestSummaryRow, optional_id, or_dash, source, text};
 use crate::{
@@ -10,18 +10,18 @@ use holdfast_net::Fault;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A source.
+/// A source, as `get sources` lists it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct SourceRow {
     pub(crate) name: SourceRef,
     /// For example `files`, `postgres` or `redis`.
     pub(crate) kind: String,
-    /// Agents that back it up and archive for it beside its own.
+    /// Agents other than the source's own that back it up and archive its journal.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,
-    /// By which it is backed up.
+    /// The name of the source's policy.
     pub(crate) policy: Option<String>,
-    /// Of a deleted host: when what its policy took goes.
+    /// If the host was deleted: when the snapshots that its policy created expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     kept_until: Option<String>,
     snapshots: u64,
@@ -30,10 +30,10 @@ pub(crate) struct SourceRow {
     running_job: Option<JobId>,
     created_at: Option<String>,
     changed_at: Option<String>,
-    /// What changed after its snapshots, as far as it is kept.
+    /// The archived change log, if the source has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     journal: Option<Journal>,
-    /// The last test restore of any of its snapshots that came to a verdict.
+    /// The most recent test restore of the source that reached a verdict.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_test: Option<TestSummaryRow>,
     document: serde_json::Value,
@@ -41,28 +41,28 @@ pub(crate) struct SourceRow {
     pub(crate) document_text: String,
     #[serde(skip)]
     latest_millis: u64,
-    /// It has a stream and no snapshots.
+    /// Whether the source has only a stream and no snapshots.
     #[serde(skip)]
     pub(crate) is_journal_only: bool,
-    /// An agent records it continuously.
+    /// Whether an agent streams the source's changes continuously.
     #[serde(skip)]
     pub(crate) is_followed: bool,
 }
 
-/// A source's journal.
+/// A summary of a source's journal.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct Journal {
-    /// The cluster that it belongs to.
+    /// The system identifier of the PostgreSQL cluster that the journal belongs to.
     system_id: String,
     files: u64,
     bytes: u64,
     last_file: String,
     last_at: Option<String>,
-    /// Files whose name had another content already.
+    /// Number of files whose name was already archived with different content.
     divergent: u64,
-    /// An agent archives into it.
+    /// Whether an agent is currently archiving into the journal.
     open: bool,
-    /// Agents whose spools may hold more of it: `describe journal` asks them.
+    /// Agents whose spools may hold files that are not yet in the journal. `describe journal` queries them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     spooled_at: Vec<String>,
 }
@@ -94,7 +94,7 @@ impl From<v1::Journal> for Journal {
 }
 
 impl SourceRow {
-    /// Whether WAL of it was ever archived.
+    /// Whether anything was ever archived in the source's journal.
     pub(crate) fn has_journal(&self) -> bool {
         self.journal.is_some()
     }
@@ -115,7 +115,7 @@ impl TryFrom<v1::Source> for SourceRow {
             latest_at,
             snapshots,
             running_job,
-            // They stand in the document, as they were written.
+            // The document already contains the limits, as the user wrote them.
             limits: _,
             journal,
             last_test,

@@ -1,11 +1,11 @@
-//! Stores that hold copies, and the rule 3-2-1-1-0.
+//! The JSON and table form of secondary stores, and of compliance with the 3-2-1-1-0 backup rule.
 
 use crate::output::{Row, bytes, time};
 use holdfast_policy::words;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A store beside the primary one.
+/// A secondary store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct StoreRow {
     name: String,
@@ -47,7 +47,7 @@ impl From<v1::CopyStatus> for StoreRow {
 }
 
 impl StoreRow {
-    /// Its line in `status`.
+    /// Formats the store's line in `status`.
     pub(crate) fn line(&self) -> String {
         let lag = match self.missing_objects {
             0 => String::new(),
@@ -105,7 +105,7 @@ impl Row for StoreRow {
     }
 }
 
-/// How far the rule 3-2-1-1-0 is met by all sources.
+/// Which parts of the 3-2-1-1-0 backup rule all sources meet.
 #[derive(Debug, Serialize)]
 pub(crate) struct Rule {
     met: Vec<String>,
@@ -149,7 +149,7 @@ impl From<Vec<v1::RulePart>> for Rule {
 }
 
 impl Rule {
-    /// Its lines in `status`.
+    /// Formats the rule's lines in `status`.
     pub(crate) fn lines(&self) -> String {
         match &self.next_step {
             Some(step) => format!(

@@ -1,4 +1,4 @@
-//! Followed sources, and the periods that their streams cover.
+//! The JSON and table form of continuously streamed sources, and of the periods that their streams cover.
 
 use super::text;
 use crate::output::{Row, bytes, short_time, time};
@@ -6,7 +6,7 @@ use holdfast_policy::words;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// The state of a followed source.
+/// The state of a source's stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct StreamRow {
     pub(crate) source: String,
@@ -14,7 +14,7 @@ pub(crate) struct StreamRow {
     agent: Option<String>,
     state: String,
     synchronous: bool,
-    /// Includes what is only in the controllers' tail.
+    /// Includes data that is only in the controllers' stream tail.
     recoverable_until: Option<String>,
     lag_ms: u64,
     lag_bytes: u64,
@@ -56,7 +56,7 @@ impl From<v1::SourceStream> for StreamRow {
 }
 
 impl StreamRow {
-    /// Its line in `status`.
+    /// Formats the stream's line in `status`.
     pub(crate) fn line(&self) -> String {
         let mode = if self.synchronous { ", synchronous" } else { "" };
         let backlog = match self.lag_bytes {
@@ -132,10 +132,10 @@ impl Row for PeriodRow {
     }
 }
 
-/// What `describe journal` shows of a journal's streams.
+/// The stream section of `describe journal`.
 #[derive(Debug, Serialize)]
 pub(crate) struct StreamDescription {
-    /// Absent if the source is no longer followed.
+    /// Absent if the source is no longer streamed.
     #[serde(skip_serializing_if = "Option::is_none")]
     stream: Option<StreamRow>,
     /// For PostgreSQL, only the gaps that an agent reported.

@@ -1,4 +1,4 @@
-//! How many controllers can be lost.
+//! The JSON and text form of the failure tolerance: how many controllers can be lost.
 
 use crate::output::count_of;
 use holdfast_core::escape;
@@ -32,7 +32,7 @@ impl From<v1::FailureTolerance> for ToleranceRow {
 }
 
 impl ToleranceRow {
-    /// Its line in `status`.
+    /// Formats the tolerance's line in `status`.
     pub(crate) fn line(&self) -> String {
         let mut text = match self.current {
             0 => "no controller can be lost".to_owned(),

@@ -1,7 +1,9 @@
-//! `admin renew`: what ends is made anew by the offline root in the recovery kit.
+//! `admin renew`: renews the administrator's certificate and the controllers' CA with the offline root key in the
+//! recovery kit.
 //!
-//! The kit connects by itself, as an administrator of its own, whose certificate exists only here and now: the context may have ended
-//! or be lost. Then the context's new certificate is stored, shows the controllers that it works, and ends the older ones.
+//! The context may be expired or lost, so the command first connects as the kit's own administrator, with a temporary
+//! certificate that is never stored. It then stores the context's new certificate and connects with it. This proves to
+//! the controllers that the certificate works, and revokes the older ones.
 
 use crate::{
     cli::access::RenewArgs,
@@ -26,7 +28,7 @@ use std::path::PathBuf;
 type Control = ControlServiceClient<holdfast_net::client::Connection>;
 
 pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
-    let before = match Context::load(dir.clone()) {
+    let existing = match Context::load(dir.clone()) {
         Ok(context) => Some(context),
         Err(fault) if fault.kind == ErrorKind::NotFound && !Context::exists(&dir) => None,
         Err(fault) => {
@@ -36,12 +38,12 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
             )));
         }
     };
-    if before.as_ref().is_some_and(Context::is_user) {
+    if existing.as_ref().is_some_and(Context::is_user) {
         return Err(invalid(format!("{} belongs to a user, which cannot be renewed", dir.display()))
             .with_hint("create a new user with `holdfastctl user create`, or choose another directory with --config-dir DIR"));
     }
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    if let Some(context) = &before
+    if let Some(context) = &existing
         && (kit.cluster != context.cluster || kit.root.certificate() != &context.root)
     {
         return Err(fault(
@@ -52,7 +54,7 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
             ),
         ));
     }
-    let addresses = match (&args.address, &before) {
+    let addresses = match (&args.address, &existing) {
         (Some(address), _) => vec![with_port(address).map_err(lift)?],
         (None, Some(context)) => context.addresses.clone(),
         (None, None) => {
@@ -63,8 +65,8 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
             .with_hint("to recreate it, specify a controller with --address HOST:PORT"));
         }
     };
-    let as_kit = issue(&kit, KIT.parse().map_err(lift_display)?, 1)?;
-    let begun = match control(&kit, &addresses, &as_kit).await {
+    let kit_identity = issue(&kit, KIT.parse().map_err(lift_display)?, 1)?;
+    let renewal = match control(&kit, &addresses, &kit_identity).await {
         Ok(mut control) => control
             .begin_renewal(v1::BeginRenewalRequest {})
             .await
@@ -72,14 +74,14 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
             .map_err(Fault::from),
         Err(fault) => Err(fault),
     };
-    // A context that is there can do without the controllers for now.
-    let (begun, away) = match begun {
-        Ok(begun) => (Some(begun), None),
-        Err(fault) if before.is_some() => (None, Some(fault)),
+    // An existing context can be renewed even if the controllers are unreachable.
+    let (renewal, connect_error) = match renewal {
+        Ok(renewal) => (Some(renewal), None),
+        Err(fault) if existing.is_some() => (None, Some(fault)),
         Err(fault) => return Err(fault),
     };
-    let known = begun.as_ref().map_or(&[][..], |begun| &begun.admins);
-    let name = match (&args.admin, &before) {
+    let known_admins = renewal.as_ref().map_or(&[][..], |renewal| &renewal.admins);
+    let name = match (&args.admin, &existing) {
         (Some(name), Some(context)) if *name != context.tls.identity().name => {
             return Err(invalid(format!(
                 "the context in {} belongs to {}",
@@ -90,20 +92,20 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         }
         (Some(name), _) => name.clone(),
         (None, Some(context)) => context.tls.identity().name.clone(),
-        (None, None) => only_admin(known)?,
+        (None, None) => only_admin(known_admins)?,
     };
-    if before.is_none() {
+    if existing.is_none() {
         check_name(&name)?;
     }
-    let of_name = known.iter().find(|admin| admin.name == name.as_str());
-    let old = before.as_ref().map(|context| context.tls.identity());
+    let same_name = known_admins.iter().find(|admin| admin.name == name.as_str());
+    let old = existing.as_ref().map(|context| context.tls.identity());
     let old = old
         .filter(|old| old.name == name)
         .map_or(0, |old| old.incarnation);
     // An unknown name may still be that of the first administrator, whose certificate from `init` must be revoked.
-    let newest = old.max(of_name.map_or(1, |admin| admin.incarnation));
+    let newest = old.max(same_name.map_or(1, |admin| admin.incarnation));
     let tls = issue(&kit, name, newest.saturating_add(1))?;
-    let context = match before {
+    let context = match existing {
         Some(context) => Context {
             tls,
             addresses,
@@ -113,43 +115,44 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         },
         None => anew(dir, &kit, tls, addresses)?,
     };
-    // Stored before the controllers hear of it: from then on nothing older counts.
+    // Save the certificate before presenting it, because the controllers then reject all older ones.
     context.save()?;
-    let who = context.tls.identity().actor();
+    let actor = context.tls.identity().actor();
     let until = output::short_time(unix_millis(context.tls.expires_at().map_err(lift)?));
-    let (Some(begun), None) = (begun, &away) else {
-        let why = away.map_or_else(String::new, |fault| match fault.hint {
+    let (Some(renewal), None) = (renewal, &connect_error) else {
+        let reason = connect_error.map_or_else(String::new, |fault| match fault.hint {
             Some(hint) => format!("{} ({hint})", fault.message),
             None => fault.message,
         });
         message!(
-            "{who} has a new certificate, valid until {until}.\n\
-             The controllers have not been updated: {why}\n\
+            "{actor} has a new certificate, valid until {until}.\n\
+             The controllers have not been updated: {reason}\n\
              Copies of the old certificate are still accepted, and the controllers' CA has not been renewed. \
              Repeat this command when the controllers are reachable."
         );
         return Ok(());
     };
-    let issuing = finish(&kit, &context, &begun.issuing_ca_csr_der)
+    let ca_expiry = finish(&kit, &context, &renewal.issuing_ca_csr_der)
         .await
         .map_err(|fault| Fault {
             message: format!(
-                "{who} has a new certificate, but the renewal could not be completed on the controllers: {}",
+                "{actor} has a new certificate, but the renewal could not be completed on the controllers: {}",
                 fault.message
             ),
             hint: Some(fault.hint.unwrap_or_else(|| "repeat this command".into())),
             ..fault
         })?;
     message!(
-        "{who} has a new certificate, valid until {until}; older certificates with this name are revoked.\n\
+        "{actor} has a new certificate, valid until {until}; older certificates with this name are revoked.\n\
          The controllers have a new CA, valid until {}; agents obtain new certificates from it automatically.\n\
          Return the recovery kit to offline storage.",
-        output::short_time(issuing)
+        output::short_time(ca_expiry)
     );
     Ok(())
 }
 
-/// Controllers take a certificate with the kit's name as proof that the caller holds the kit.
+/// Refuses the kit's reserved name. Controllers accept a certificate with that name as proof that the caller holds the
+/// kit.
 pub(crate) fn check_name(name: &Name) -> Result<()> {
     if name.as_str() == KIT {
         return Err(invalid(format!("the administrator name {KIT} is reserved"))
@@ -174,16 +177,17 @@ pub(crate) fn issue(kit: &RecoveryKit, name: Name, incarnation: u32) -> Result<T
     TlsIdentity::new(chain, key).map_err(lift)
 }
 
-/// A connection that nothing secret goes over: the controllers' own certificates may have ended.
-async fn control(kit: &RecoveryKit, addresses: &[String], who: &TlsIdentity) -> Result<Control> {
-    let tls = ClientTls::for_renewal(who, kit.root.certificate()).map_err(lift)?;
+/// Connects for a renewal. The controllers' certificates may have expired, so no secret may be sent over this
+/// connection.
+async fn control(kit: &RecoveryKit, addresses: &[String], identity: &TlsIdentity) -> Result<Control> {
+    let tls = ClientTls::for_renewal(identity, kit.root.certificate()).map_err(lift)?;
     let connection = connect(addresses, &tls, &ConnectOptions::default())
         .await
         .map_err(lift)?;
     Ok(ControlServiceClient::new(connection).max_decoding_message_size(limits::MESSAGE_MAX))
 }
 
-/// Whose context it was, where there is only one to choose.
+/// Returns the name of the only administrator. Fails if there are several or none.
 fn only_admin(known: &[v1::AdminIncarnation]) -> Result<Name> {
     let mut names = known.iter().filter(|admin| admin.name != KIT);
     match (names.next(), names.next()) {
@@ -208,7 +212,7 @@ fn only_admin(known: &[v1::AdminIncarnation]) -> Result<Name> {
     }
 }
 
-/// A context in place of one that was lost. Its vault keys are opened with the kit.
+/// Creates a replacement for a lost context. Its vault keys are decrypted with the kit.
 fn anew(dir: PathBuf, kit: &RecoveryKit, tls: TlsIdentity, addresses: Vec<String>) -> Result<Context> {
     Ok(Context {
         dir,
@@ -224,7 +228,7 @@ fn anew(dir: PathBuf, kit: &RecoveryKit, tls: TlsIdentity, addresses: Vec<String
     })
 }
 
-/// Brings the controllers what the root signed, and fills the keyring. Tells when the new CA ends.
+/// Sends the newly signed CA to the controllers and updates the keyring. Returns the CA's expiry time.
 async fn finish(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Result<u64> {
     let issuing = kit
         .root

@@ -62,9 +62,9 @@ pub(crate) async fn list(cluster: &Cluster) -> Result<(bool, Vec<ApprovalRow>)> 
     let required = AtomicBool::new(false);
     let approvals = pages(|after| async {
         let request = v1::ListApprovalsRequest { after };
-        let answer = cluster.control().list_approvals(request).await?.into_inner();
-        required.store(answer.required, Ordering::Relaxed);
-        Ok((answer.approvals, answer.next))
+        let response = cluster.control().list_approvals(request).await?.into_inner();
+        required.store(response.required, Ordering::Relaxed);
+        Ok((response.approvals, response.next))
     })
     .await?;
     Ok((
@@ -90,8 +90,8 @@ async fn set_rule(cluster: &Cluster, required: bool, format: Format) -> Result<(
         request_id: request_id(),
         required,
     };
-    let answer = retry(|| async { cluster.control().set_approval_rule(request.clone()).await }).await?;
-    let changed = answer.into_inner().changed;
+    let response = retry(|| async { cluster.control().set_approval_rule(request.clone()).await }).await?;
+    let changed = response.into_inner().changed;
     output::report_as(&json!({"required": required, "changed": changed}), format, || {
         let when = if changed { "now" } else { "already" };
         let state = if required { "enabled" } else { "disabled" };
@@ -106,7 +106,7 @@ pub(crate) struct ApprovalRow {
     state: String,
     action: String,
     object: String,
-    /// What the operation does, in words.
+    /// A description of the operation's effects.
     effects: Vec<String>,
     pub(crate) details: serde_json::Value,
     requested_by: String,

@@ -44,12 +44,12 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<
 
 async fn list(cluster: &Cluster, format: Format) -> Result<()> {
     let records = pages(|after| async {
-        let answer = cluster
+        let response = cluster
             .control()
             .list_audit(v1::ListRequest { after, limit: 0 })
             .await?
             .into_inner();
-        Ok((answer.records, answer.next))
+        Ok((response.records, response.next))
     })
     .await?;
     let rows: Vec<AuditRow> = records.into_iter().map(AuditRow::from).collect();
@@ -68,7 +68,7 @@ async fn export(cluster: &Cluster, out: Option<&Path>) -> Result<()> {
     }
 }
 
-/// The file appears only when it is complete.
+/// Exports the log to a file, which appears only when it is complete.
 async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<Break>)> {
     if path.symlink_metadata().is_ok() {
         return Err(
@@ -201,7 +201,7 @@ struct Verified {
     cluster: ClusterId,
     records: u64,
     last_hash: String,
-    /// Records that are identical in the earlier export.
+    /// Number of records that were found to be identical in the earlier export.
     compared_records: u64,
 }
 

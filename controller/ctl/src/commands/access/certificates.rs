@@ -1,4 +1,4 @@
-//! What ends one day, and what is to be done before: told a month ahead.
+//! Checks certificates for expiry, and warns a month ahead with instructions for renewing them.
 
 use crate::{context::Context, output};
 use holdfast_core::{UnixMillis, unix_millis};
@@ -7,22 +7,22 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 const DAY: UnixMillis = 24 * 3600 * 1000;
-/// Time to find the recovery kit.
+/// How long before expiry to warn. It leaves time to fetch the recovery kit.
 const TELL_BEFORE: UnixMillis = 30 * DAY;
-/// A controller looks each minute whether its own certificate is due.
+/// How long an automatic renewal may be overdue. A controller checks every minute whether its certificate is due.
 const RENEWAL_LATE: UnixMillis = DAY;
 const RENEW: &str = "holdfastctl admin renew --kit FILE";
 
-/// A certificate that somebody relies on.
+/// The status of a certificate that the cluster depends on.
 #[derive(Debug, Serialize)]
 pub(crate) struct Certificate {
     /// `admin`, `user`, `controller`, `issuing-ca` or `root-ca`.
     kind: String,
     name: String,
     ends_at: Option<String>,
-    /// What is wrong; nothing as a rule.
+    /// The problem with the certificate, if any.
     pub(crate) problem: Option<String>,
-    /// What helps.
+    /// The suggested remedy.
     pub(crate) next: Option<String>,
     #[serde(skip)]
     pub(crate) detail: String,
@@ -56,7 +56,7 @@ impl Certificate {
         self
     }
 
-    /// What it is called.
+    /// The certificate's name in messages.
     pub(crate) fn title(&self) -> String {
         match self.kind.as_str() {
             "admin" | "user" => "certificate".into(),
@@ -67,14 +67,14 @@ impl Certificate {
         }
     }
 
-    /// The problem as a warning in one line.
+    /// Formats the problem as a one-line warning.
     pub(crate) fn warning(&self) -> Option<String> {
         let (problem, next) = (self.problem.as_ref()?, self.next.as_ref()?);
         Some(format!("{}: {problem}; next: {next}", self.title()))
     }
 }
 
-/// Those that the admin's own files show.
+/// Returns the status of the certificates in the administrator's context.
 pub(crate) fn of_context(context: &Context, now: UnixMillis) -> Result<Vec<Certificate>, NetError> {
     let name = context.tls.identity().name.as_str();
     let own = Certificate::new(
@@ -101,20 +101,20 @@ pub(crate) fn of_context(context: &Context, now: UnixMillis) -> Result<Vec<Certi
         } else {
             own
         },
-        // Whoever trusts a root does not look at its date: nothing stops on that day.
+        // Peers do not check the expiry of a trusted root, so it needs no warning.
         root,
     ])
 }
 
-/// Those that a controller tells of.
-pub(crate) fn of_controller(told: Vec<v1::CertificateStatus>, now: UnixMillis) -> Vec<Certificate> {
-    let look = |told: v1::CertificateStatus| {
+/// Returns the status of the certificates that a controller reported.
+pub(crate) fn of_controller(reported: Vec<v1::CertificateStatus>, now: UnixMillis) -> Vec<Certificate> {
+    let assess = |reported: v1::CertificateStatus| {
         let v1::CertificateStatus {
             kind,
             name,
             ends_at,
             renewal_due_at,
-        } = told;
+        } = reported;
         let certificate = Certificate::new(&kind, &name, ends_at, now);
         if kind == "issuing-ca" && ends_at <= now + TELL_BEFORE {
             let problem = format!("{}; no host can connect once it has expired", certificate.detail);
@@ -129,7 +129,7 @@ pub(crate) fn of_controller(told: Vec<v1::CertificateStatus>, now: UnixMillis) -
             certificate
         }
     };
-    told.into_iter().map(look).collect()
+    reported.into_iter().map(assess).collect()
 }
 
 #[cfg(test)]
@@ -146,14 +146,23 @@ mod tests {
         assert!(own(end - 29 * DAY).warning().unwrap().contains("admin renew"));
         assert!(own(end + DAY).warning().unwrap().contains("expired at"));
 
-        let told = |kind: &str, renewal_due_at| v1::CertificateStatus {
+        let reported = |kind: &str, renewal_due_at| v1::CertificateStatus {
             kind: kind.into(),
             name: "ctl1".into(),
             ends_at: 90 * DAY,
             renewal_due_at,
         };
-        let all = |now| of_controller(vec![told("issuing-ca", 0), told("controller", 60 * DAY)], now);
-        assert!(all(59 * DAY).iter().all(|one| one.warning().is_none()));
+        let all = |now| {
+            of_controller(
+                vec![reported("issuing-ca", 0), reported("controller", 60 * DAY)],
+                now,
+            )
+        };
+        assert!(
+            all(59 * DAY)
+                .iter()
+                .all(|certificate| certificate.warning().is_none())
+        );
         let late: Vec<String> = all(62 * DAY).iter().filter_map(Certificate::warning).collect();
         assert!(
             late[0].contains("admin renew") && late[1].contains("renewal is overdue"),

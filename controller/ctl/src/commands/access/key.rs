@@ -22,7 +22,7 @@ use state::{KeyRow, State};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// Most grants that the controller accepts in one request.
+/// Maximum number of grants that the controller accepts in one request.
 const GRANTS_PER_REQUEST: usize = 16;
 /// How often the agents' epochs are read while waiting for them.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 struct Report<'a> {
     vault: &'a Name,
     epoch: u32,
-    /// Every agent has confirmed the epoch.
+    /// Whether every agent has confirmed the epoch.
     in_effect: bool,
     agents: &'a [KeyRow],
     skipped_stores: &'a BTreeMap<String, String>,
@@ -62,7 +62,7 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
     }
 }
 
-/// Finds a vault and its keys. The name is checked, because the new key object signs it.
+/// Finds a vault and its keys. The vault's name is verified, because the new key object will sign it.
 async fn open(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
     let (context, vault) = (&cluster.context, find(cluster, name).await?);
     let signed = context.newest_keys(&vault).and_then(|(_, signed, _)| signed);
@@ -73,7 +73,7 @@ async fn open(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
             .with_hint("the controller may be compromised; inspect its host before distributing any keys"));
     }
     let keys = context.current_keys(&vault)?;
-    // Detects a keyring whose keys differ from those of the cluster, wherever the key object can be opened.
+    // If the key object can be opened, check that the keyring has the same keys as the cluster.
     match context.open_keys(&vault) {
         Err(fault) if fault.kind == ErrorKind::Conflict => Err(fault),
         _ => Ok((vault, keys)),
@@ -184,7 +184,7 @@ async fn send_grants(
             );
         }
     }
-    // Without agents, one request is still needed for the stores.
+    // Send one request even if there are no agents, because it also updates the stores.
     let mut batches: Vec<_> = grants.chunks(GRANTS_PER_REQUEST).collect();
     batches.resize(batches.len().max(1), &[]);
     let mut skipped = BTreeMap::new();
@@ -195,8 +195,8 @@ async fn send_grants(
             epoch: keys.current_epoch(),
             grants: batch.to_vec(),
         };
-        let answer = retry(|| async { cluster.control().distribute_keys(request.clone()).await }).await?;
-        skipped = answer.into_inner().skipped_stores.into_iter().collect();
+        let response = retry(|| async { cluster.control().distribute_keys(request.clone()).await }).await?;
+        skipped = response.into_inner().skipped_stores.into_iter().collect();
     }
     Ok(skipped)
 }
@@ -236,7 +236,7 @@ async fn wait(cluster: &Cluster, vault: &VaultRow, epoch: u32, timeout: Duration
 }
 
 async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Result<()> {
-    // Agents first, so that an agent never appears to be ahead of its vault.
+    // Read the agents first, so that an agent never appears to be ahead of its vault.
     let agents = get::agents(cluster).await?;
     let vaults = match name {
         Some(name) => vec![find(cluster, name).await?],

@@ -1,4 +1,5 @@
-//! `token create`: invites a host, and for an agent hands its vault's keys past the controllers.
+//! `token create`: creates a join token for a host. An agent's token also unlocks its vault's keys, which the
+//! controllers cannot read.
 
 mod vault;
 
@@ -91,19 +92,20 @@ async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option
     Ok((token, vault))
 }
 
-/// A token for programs. Its text is there only where it is in no file.
+/// A new token in its JSON form. `token` is set only if the token was not written to a file.
 #[derive(Serialize)]
 struct Created<'a> {
     name: &'a Name,
     role: String,
     vault: Option<&'a Name>,
-    /// Other agents of that vault.
+    /// The other agents that use the vault.
     shared_with: &'a [String],
     expires_at: Option<String>,
     file: Option<String>,
     token: Option<&'a str>,
 }
 
+/// Writes the token to the `--out` file or to standard output, with instructions for its use.
 fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Result<()> {
     let text = token.to_text();
     let format = args.output.output;
@@ -116,15 +118,15 @@ fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Res
         file: args.out.as_ref().map(|out| out.display().to_string()),
         token: args.out.is_none().then_some(text.as_str()),
     };
-    let is_for_programs = matches!(format, Format::Json | Format::Yaml);
+    let is_machine_readable = matches!(format, Format::Json | Format::Yaml);
     let (program, options) = match args.role {
         Role::Controller => ("holdfast-controller", "--address HOST"),
         _ => ("holdfast-agent", "--allow DIR"),
     };
     let until = output::short_time(token.expires_at);
-    let mut opens = vault.map(|vault| vault.in_words() + "\n").unwrap_or_default();
+    let mut notes = vault.map(|vault| vault.in_words() + "\n").unwrap_or_default();
     if are_loopback(&token.addresses) {
-        opens.push_str(&format!(
+        notes.push_str(&format!(
             "The token works only on the controller's host, because it has only a loopback address. For another host, {}; then create a new token.\n",
             crate::commands::cluster::address::HOW_TO_ADMIT_HOSTS
         ));
@@ -133,13 +135,13 @@ fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Res
         Some(out) => {
             let line = Zeroizing::new(format!("{}\n", *text));
             durable::create(out, line.as_bytes(), durable::PRIVATE_FILE).map_err(lift)?;
-            if is_for_programs {
+            if is_machine_readable {
                 output::report(&output::value(&created, format)?);
                 return Ok(());
             }
             message!(
                 "Wrote a single-use token for {} {} to {}, valid until {until}.\n\
-                 {opens}Next, on that host: {program} join --token-file {} {options}",
+                 {notes}Next, on that host: {program} join --token-file {} {options}",
                 args.role,
                 args.name,
                 out.display(),
@@ -147,10 +149,10 @@ fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Res
             );
             Ok(())
         }
-        None if is_for_programs => output::print(&Zeroizing::new(output::value(&created, format)?)),
+        None if is_machine_readable => output::print(&Zeroizing::new(output::value(&created, format)?)),
         None => {
             message!(
-                "{opens}Single-use token for {} {}, valid until {until}:",
+                "{notes}Single-use token for {} {}, valid until {until}:",
                 args.role,
                 args.name
             );

@@ -32,7 +32,7 @@ async fn create(cluster: &Cluster, args: &CreateUserArgs) -> Result<()> {
         return Err(fault(ErrorKind::Conflict, format!("{out} already exists"))
             .with_hint("choose another directory for --out"));
     }
-    // What can fail locally comes first, so that it does not leave a user without credentials.
+    // Do the local steps that can fail first, so that a failure does not leave a user without credentials.
     let granted = if args.keys {
         permitted_keys(cluster, &args.vault).await?
     } else {
@@ -40,7 +40,7 @@ async fn create(cluster: &Cluster, args: &CreateUserArgs) -> Result<()> {
     };
     durable::create_private_dir(&args.out).map_err(lift)?;
     let (user, tls) = enrol(cluster, args).await.inspect_err(|_| {
-        // It is still empty. If it remains, the next attempt reports it.
+        // The directory is still empty. If it cannot be removed, the next attempt reports it.
         let _ = std::fs::remove_dir(&args.out);
     })?;
     save(cluster, args, tls, &granted).map_err(|fault| {

@@ -18,11 +18,11 @@ const NO_POLICY: &str = "none";
 /// The part of the catalog that a set of documents can change.
 #[derive(Default)]
 pub(super) struct Current {
-    /// By title.
+    /// The existing documents, by title.
     pub(super) documents: BTreeMap<String, Document>,
-    /// Includes the built-in policy.
+    /// The existing policies by name, including the built-in one.
     pub(super) policies: BTreeMap<String, Policy>,
-    /// By the title of their document.
+    /// The existing sources, by the title of their document.
     pub(super) sources: BTreeMap<String, SourceRow>,
 }
 
@@ -46,7 +46,8 @@ impl Current {
         Ok(())
     }
 
-    /// Prints the losses that applying `document` causes, and returns them. `all` are the documents applied with it.
+    /// Prints and returns the ways in which applying `document` reduces protection. `all` are the documents applied
+    /// with it.
     pub(super) fn warn(&self, document: &Document, all: &[Document]) -> Result<Vec<String>> {
         let losses = self.losses(document, all)?;
         for loss in &losses {
@@ -105,7 +106,8 @@ impl Current {
     }
 }
 
-/// Prints what a PostgreSQL server is left with when `agent`, or without one the source's follower, stops serving `source`.
+/// Warns about the effects on a PostgreSQL server of deleting `agent`, or of deleting `source` itself if `agent` is
+/// `None`.
 pub(super) fn warn_of_deletion(source: &SourceRow, agent: Option<&Name>) {
     let document: Value = serde_json::from_str(&source.document_text).unwrap_or_default();
     let Some(coverage) = Coverage::of(&document).filter(|coverage| coverage.kind == "postgres") else {

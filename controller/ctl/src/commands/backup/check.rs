@@ -1,4 +1,4 @@
-//! `check`: whether a source can be backed up as it should be, with the lines that mend what is wrong.
+//! `check`: checks that a source is ready for backup, and suggests a fix for each problem.
 
 use super::job;
 use crate::{
@@ -24,29 +24,29 @@ pub(crate) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -
         request_id: request_id(),
         source: Some(wire_source(source)),
     };
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.run_check(request).await }
     })
     .await?
     .into_inner();
-    let ended = job::follow(cluster, job_id(&answer.job)?).await?;
-    job::outcome(&ended)?;
-    let mut findings = ended.findings;
+    let finished = job::follow(cluster, job_id(&response.job)?).await?;
+    job::outcome(&finished)?;
+    let mut findings = finished.findings;
     let recoverable = get::journal_summary(cluster, source)
         .await?
         .recoverable
         .map(Recoverable::from);
-    if let Some(found) = &recoverable {
-        match &found.remedy {
-            // The agent has just looked at these settings itself.
-            Some(_) if matches!(found.reason.as_str(), "no-archive" | "archiving-off") => {}
+    if let Some(window) = &recoverable {
+        match &window.remedy {
+            // The agent's check has already covered these settings.
+            Some(_) if matches!(window.reason.as_str(), "no-archive" | "archiving-off") => {}
             Some(remedy) => findings.push(Finding {
                 what: "journal".into(),
-                why: found.text.clone(),
+                why: window.text.clone(),
                 fix: remedy.clone(),
             }),
-            None => message!("{source} is {}", found.text),
+            None => message!("{source} is {}", window.text),
         }
     }
     let (findings, recoverable) = (&findings, recoverable.as_ref());

@@ -21,7 +21,7 @@ pub(in crate::commands) async fn create(cluster: &Cluster, args: &CreateBackupAr
         Some(row) if SourceDocument::from_json(&row.document_text)?.spec()? == document.spec()? => {
             message!("note: source {source} already exists; its policy is unchanged");
         }
-        // Replacing its roots would silently stop the backups of the present ones.
+        // Replacing the source's roots would silently stop the backups of the current ones.
         Some(_) => {
             let text = format!("source {source} already exists with different settings");
             return Err(fault(ErrorKind::Conflict, text).with_hint(format!(
@@ -29,11 +29,11 @@ pub(in crate::commands) async fn create(cluster: &Cluster, args: &CreateBackupAr
             )));
         }
     }
-    let wanted = Wanted {
+    let target = Wanted {
         source: source.clone(),
         agent: None,
     };
-    run(cluster, &wanted, true, args.output.output).await
+    run(cluster, &target, true, args.output.output).await
 }
 
 /// Builds the document that `apply` would read, with the same validation.

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(250);
 /// How long the controllers may be unavailable during `--wait`.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
-/// The number of newest runs among which `--wait` looks for its own.
+/// The number of recent runs that `--wait` searches for the run it started.
 const RECENT: u32 = 16;
 
 /// Returns whether the group was created, and whether it changed.
@@ -25,12 +25,12 @@ pub(crate) async fn put(cluster: &Cluster, document: &GroupDocument) -> Result<(
         request_id: request_id(),
         document: serde_json::to_string(document).map_err(lift_display)?,
     };
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.put_group(request).await }
     });
-    let answer = answer.await?.into_inner();
-    Ok((answer.created, answer.changed))
+    let response = response.await?.into_inner();
+    Ok((response.created, response.changed))
 }
 
 pub(crate) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
@@ -46,12 +46,12 @@ pub(crate) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
     Ok(())
 }
 
-/// Every group.
+/// Returns all groups.
 pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<GroupRow>> {
     let found = pages(|after| async {
         let request = v1::ListGroupsRequest { after };
-        let answer = cluster.control().list_groups(request).await?.into_inner();
-        Ok((answer.groups, answer.next))
+        let response = cluster.control().list_groups(request).await?.into_inner();
+        Ok((response.groups, response.next))
     })
     .await?;
     found.into_iter().map(GroupRow::try_from).collect()
@@ -71,8 +71,8 @@ pub(crate) async fn runs(
             include_expired,
             explain_retention: true,
         };
-        let answer = cluster.control().list_group_runs(request).await?.into_inner();
-        Ok((answer.runs, answer.next))
+        let response = cluster.control().list_group_runs(request).await?.into_inner();
+        Ok((response.runs, response.next))
     })
     .await?;
     found.into_iter().map(GroupRunRow::try_from).collect()
@@ -85,13 +85,13 @@ pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: 
         name: name.to_string(),
     };
     let number = loop {
-        let answer = retry(|| {
+        let response = retry(|| {
             let (mut control, request) = (cluster.control(), request.clone());
             async move { control.run_group(request).await }
         });
-        match answer.await {
-            Ok(answer) => break answer.into_inner().number,
-            // The run in progress may have read data before it changed.
+        match response.await {
+            Ok(response) => break response.into_inner().number,
+            // The run in progress may have read data before it changed, so wait for it and start another.
             Err(fault) if wait && fault.kind == ErrorKind::Conflict => {
                 let Some(other) = recent_runs(cluster, name).await?.into_iter().next() else {
                     return Err(fault);
@@ -170,7 +170,7 @@ async fn follow(cluster: &Cluster, name: &Name, number: u64) -> Result<GroupRunR
     }
 }
 
-/// The newest runs. Waits through a change of the leader.
+/// Returns the newest runs, retrying during a change of leader.
 async fn recent_runs(cluster: &Cluster, name: &Name) -> Result<Vec<GroupRunRow>> {
     let request = v1::ListGroupRunsRequest {
         group: name.to_string(),
@@ -180,13 +180,13 @@ async fn recent_runs(cluster: &Cluster, name: &Name) -> Result<Vec<GroupRunRow>>
     };
     let began = Instant::now();
     loop {
-        let answer = retry(|| {
+        let response = retry(|| {
             let (mut control, request) = (cluster.control(), request.clone());
             async move { control.list_group_runs(request).await }
         });
-        match answer.await {
-            Ok(answer) => {
-                return answer
+        match response.await {
+            Ok(response) => {
+                return response
                     .into_inner()
                     .runs
                     .into_iter()

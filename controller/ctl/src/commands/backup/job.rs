@@ -1,4 +1,4 @@
-//! `job cancel`, `job watch`, and how other commands wait for their jobs.
+//! `job cancel` and `job watch`, and the functions with which other commands wait for their jobs.
 
 use super::run_notes;
 use crate::{
@@ -15,11 +15,11 @@ use holdfast_proto::v1;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// How long the cluster may be away while one waits: a controller that restarts takes seconds.
+/// How long the cluster may be unreachable while a job is watched. A controller restart takes only seconds.
 const PATIENCE: Duration = Duration::from_secs(180);
-/// How long a job may wait for its agent before that is said.
+/// How long a job may wait for its agent before the user is notified.
 const QUEUED_PATIENCE: Duration = Duration::from_secs(3);
-/// Pause before the stream is opened again.
+/// Delay before the watch stream is reopened.
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Serialize)]
@@ -34,16 +34,16 @@ pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Resu
         request_id: request_id(),
         job: bytes_of(job.as_bytes()),
     };
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.cancel_job(request).await }
     })
     .await?
     .into_inner();
     let cancelled = |state, text: String| output::report_as(&Cancelled { job, state }, format, || text);
-    match answer.state.as_str() {
+    match response.state.as_str() {
         "cancelled" => cancelled("cancelled", format!("job {job}: cancelled\n")),
-        // A controller of an earlier version says nothing.
+        // Older controllers do not report the state.
         "" => cancelled("stopping", format!("job {job}: cancellation requested\n")),
         state => Err(fault(
             ErrorKind::Conflict,
@@ -54,16 +54,16 @@ pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Resu
 }
 
 pub(crate) async fn watch(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
-    let ended = follow(cluster, parse(job)?).await?;
-    run_notes::print(cluster, &ended).await;
-    match ended.kind.as_str() {
-        "test-restore" => test_restore::finish(ended, format),
-        "restore" if ended.postgres.is_some() => on_agent::finish(ended, format),
-        _ => finish(ended, format),
+    let finished = follow(cluster, parse(job)?).await?;
+    run_notes::print(cluster, &finished).await;
+    match finished.kind.as_str() {
+        "test-restore" => test_restore::finish(finished, format),
+        "restore" if finished.postgres.is_some() => on_agent::finish(finished, format),
+        _ => finish(finished, format),
     }
 }
 
-/// Follows a job to its end, through restarts of the controller.
+/// Waits for a job to finish and shows its progress, reconnecting if the controller restarts.
 pub(crate) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     tokio::select! {
         outcome = follow_uninterrupted(cluster, job) => outcome,
@@ -76,18 +76,18 @@ pub(crate) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
 
 async fn follow_uninterrupted(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     let progress = Progress::new();
-    let mut last_news = Instant::now();
+    let mut last_update = Instant::now();
     loop {
-        match one_stream(cluster, job, &progress, &mut last_news).await {
-            Ok(Some(ended)) => return Ok(ended),
-            // The server stopped politely, or broke off: it may come back.
+        match one_stream(cluster, job, &progress, &mut last_update).await {
+            Ok(Some(finished)) => return Ok(finished),
+            // The server closed the stream or the connection broke. It may come back.
             Ok(None) => {}
-            Err(fault) if fault.kind.is_transient() && last_news.elapsed() < PATIENCE => {
+            Err(fault) if fault.kind.is_transient() && last_update.elapsed() < PATIENCE => {
                 tracing::debug!(%fault, "lost the connection while watching the job");
             }
             Err(fault) => return Err(fault),
         }
-        if last_news.elapsed() >= PATIENCE {
+        if last_update.elapsed() >= PATIENCE {
             return Err(fault(
                 ErrorKind::Unavailable,
                 format!("no update on job {job} for {} s", PATIENCE.as_secs()),
@@ -98,21 +98,22 @@ async fn follow_uninterrupted(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     }
 }
 
+/// Reads one watch stream. Returns the job if it finished, or `None` if the stream ended first.
 async fn one_stream(
     cluster: &Cluster,
     job: JobId,
     progress: &Progress,
-    last_news: &mut Instant,
+    last_update: &mut Instant,
 ) -> Result<Option<JobRow>> {
     let request = v1::WatchJobRequest {
         job: bytes_of(job.as_bytes()),
     };
     let mut stream = cluster.control().watch_job(request).await?.into_inner();
-    // Once a stream: whoever waits should know for what.
-    let mut waits_for: Option<JobRow> = None;
-    let mut is_checkpoint_told = false;
+    // Set while the job is queued, to tell the user once per stream which agent it is waiting for.
+    let mut queued_job: Option<JobRow> = None;
+    let mut is_checkpoint_reported = false;
     loop {
-        let message = match waits_for.take() {
+        let message = match queued_job.take() {
             None => stream.message().await?,
             Some(row) => match tokio::time::timeout(QUEUED_PATIENCE, stream.message()).await {
                 Ok(message) => message?,
@@ -129,16 +130,16 @@ async fn one_stream(
         };
         let Some(update) = message else { break };
         let v1::WatchJobResponse {
-            job: now,
+            job: current,
             phase,
             files_done,
             bytes_done,
             bytes_total,
             bytes_sent: _,
         } = update;
-        *last_news = Instant::now();
-        let Some(now) = now else { continue };
-        let row = JobRow::try_from(now)?;
+        *last_update = Instant::now();
+        let Some(current) = current else { continue };
+        let row = JobRow::try_from(current)?;
         if row.id != job {
             let text = format!("requested job {job}, but the controller returned job {}", row.id);
             return Err(fault(ErrorKind::Corrupt, text));
@@ -151,7 +152,7 @@ async fn one_stream(
         } else {
             phase.as_str()
         };
-        if phase == "checkpoint" && !std::mem::replace(&mut is_checkpoint_told, true) {
+        if phase == "checkpoint" && !std::mem::replace(&mut is_checkpoint_reported, true) {
             message!(
                 "note: the backup is waiting for the server's checkpoint, which can take several minutes; set \
                  `fast_checkpoint: true` in the source to start backups immediately"
@@ -159,19 +160,19 @@ async fn one_stream(
         }
         progress.show(phase, files_done, bytes_done, bytes_total);
         if matches!(row.state.as_str(), "queued" | "offered") {
-            waits_for = Some(row);
+            queued_job = Some(row);
         }
     }
     Ok(None)
 }
 
-/// Shows how a job ended, and turns that into the command's outcome.
+/// Prints a finished job and converts its state into the command's result.
 pub(crate) fn finish(job: JobRow, format: Format) -> Result<()> {
     show(&job, format)?;
     outcome(&job)
 }
 
-/// Shows how a job ended.
+/// Prints a finished job.
 pub(crate) fn show(job: &JobRow, format: Format) -> Result<()> {
     for warning in job.limit_warnings() {
         message!("warning: limits: {warning}");
@@ -206,10 +207,10 @@ pub(crate) fn show(job: &JobRow, format: Format) -> Result<()> {
     Ok(())
 }
 
-/// How a job ended, as the outcome of the command that asked for it.
+/// Converts the final state of a job into the result of the command that started it.
 pub(crate) fn outcome(job: &JobRow) -> Result<()> {
-    let what = format!("{} of {}", job.kind, job.source);
-    let why = job
+    let subject = format!("{} of {}", job.kind, job.source);
+    let reason = job
         .error
         .clone()
         .unwrap_or_else(|| "no reason was reported".into());
@@ -219,14 +220,14 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
             Some(warning) if job.kind == "backup" => {
                 let separator = if warning.fix.is_empty() { "" } else { "; " };
                 let text = format!(
-                    "{what} created a snapshot, but {}{separator}{}",
+                    "{subject} created a snapshot, but {}{separator}{}",
                     warning.why, warning.fix
                 );
                 Fault::new(ErrorKind::Findings, text)
             }
             _ => return Ok(()),
         },
-        "partial" if job.kind == "restore" => Fault::new(ErrorKind::Partial, format!("{what}: {why}"))
+        "partial" if job.kind == "restore" => Fault::new(ErrorKind::Partial, format!("{subject}: {reason}"))
             .with_hint(format!("holdfastctl describe jobs {id}")),
         "partial" => {
             let snapshot = job.snapshot.map_or_else(|| id.to_string(), |id| id.to_string());
@@ -240,7 +241,7 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
             Fault::new(
                 ErrorKind::Partial,
                 format!(
-                    "{what} finished, but {} could not be read",
+                    "{subject} finished, but {} could not be read",
                     count_of(count, "path")
                 ),
             )
@@ -252,16 +253,16 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
                 .as_deref()
                 .and_then(ErrorKind::from_wire)
                 .unwrap_or(ErrorKind::Internal);
-            // A failure is never mistaken for a result with gaps.
+            // A failed job must not get the exit code of a partial result.
             let kind = if kind == ErrorKind::Partial {
                 ErrorKind::Internal
             } else {
                 kind
             };
-            Fault::new(kind, format!("{what} failed: {why}"))
+            Fault::new(kind, format!("{subject} failed: {reason}"))
                 .with_hint(format!("holdfastctl describe jobs {id}"))
         }
-        state => Fault::new(ErrorKind::Interrupted, format!("{what} was {state}: {why}"))
+        state => Fault::new(ErrorKind::Interrupted, format!("{subject} was {state}: {reason}"))
             .with_hint(format!("holdfastctl describe jobs {id}")),
     })
 }

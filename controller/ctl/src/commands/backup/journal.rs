@@ -22,7 +22,7 @@ struct Reset<'a> {
     generation: u64,
 }
 
-/// Closes a source's journal, and takes the backup that the next one begins with.
+/// Closes a source's journal and, if `with_backup` is set, takes the first backup of the next one.
 pub(crate) async fn reset(
     cluster: &Cluster,
     source: SourceRef,
@@ -33,11 +33,11 @@ pub(crate) async fn reset(
         request_id: request_id(),
         source: Some(wire_source(&source)),
     };
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.reset_journal(request).await }
     });
-    let generation = answer.await?.into_inner().generation;
+    let generation = response.await?.into_inner().generation;
     let done =
         format!("journal of {source}: started generation {generation}; earlier snapshots keep their WAL");
     let next = format!(
@@ -56,13 +56,13 @@ pub(crate) async fn reset(
         return Ok(());
     }
     message!("{done}");
-    let wanted = super::Wanted { source, agent: None };
-    super::run(cluster, &wanted, true, format)
+    let target = super::Wanted { source, agent: None };
+    super::run(cluster, &target, true, format)
         .await
         .inspect_err(|_| message!("note: the journal was reset, but {next}"))
 }
 
-/// Says that WAL in a lost agent's spool will never come.
+/// Tells the controllers to stop waiting for the WAL in a lost agent's spool.
 pub(crate) async fn give_up(
     cluster: &Cluster,
     source: &SourceRef,
@@ -79,12 +79,12 @@ pub(crate) async fn give_up(
         async move { control.give_up_tail(request).await }
     })
     .await?;
-    let given_up = GivenUp {
+    let report = GivenUp {
         source,
         agent,
         outcome: "given-up",
     };
-    report_as(&given_up, format, || {
+    report_as(&report, format, || {
         format!("journal of {source}: no longer waiting for the spool of agent {agent}\n")
     })?;
     message!(

@@ -1,4 +1,4 @@
-//! `retention plan`, `accept` and `resume`.
+//! The commands `retention plan`, `retention accept` and `retention resume`.
 
 use crate::{
     cluster::{Cluster, request_id, retry, wire_source},
@@ -10,7 +10,7 @@ use holdfast_core::{SourceRef, message};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// Shows what the source's policy does with each snapshot.
+/// Shows the retention decision of the source's policy for each snapshot.
 pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) -> Result<()> {
     let request = v1::PlanRetentionRequest {
         source: Some(wire_source(source)),
@@ -20,9 +20,9 @@ pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
     let rows: Vec<FateRow> = rows.collect::<Result<_>>()?;
     output::print(&output::rows(&rows, format)?)?;
     if matches!(format, Format::Table | Format::Wide) {
-        let going = rows.iter().filter(|row| row.goes).count();
+        let to_delete = rows.iter().filter(|row| row.goes).count();
         message!(
-            "policy {}: {going} of {} will be deleted automatically; each deletion can be undone for 7 days",
+            "policy {}: {to_delete} of {} will be deleted automatically; each deletion can be undone for 7 days",
             answer.policy,
             output::count_of(rows.len(), "snapshot")
         );
@@ -30,14 +30,14 @@ pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
     Ok(())
 }
 
-/// What was said of a source.
+/// The result of `retention accept`.
 #[derive(Serialize)]
 struct Accepted<'s> {
     source: &'s SourceRef,
     was_in_doubt: bool,
 }
 
-/// Says that what changed all at once was meant.
+/// Confirms that the unusual change in the source's last backup was intended.
 pub(crate) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format) -> Result<()> {
     let request = v1::AcceptChangeRequest {
         request_id: request_id(),
@@ -62,7 +62,7 @@ pub(crate) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format
     })
 }
 
-/// Ends the pause after a rollback.
+/// Resumes retention, which is paused after a catalog rollback.
 pub(crate) async fn resume(cluster: &Cluster, format: Format) -> Result<()> {
     let request = v1::ResumeRetentionRequest {
         request_id: request_id(),

@@ -1,4 +1,4 @@
-//! What is said of a backup that just ended, beside how it ended: what is not in its snapshot, and whether restores take it.
+//! Prints notes about a finished backup: which paths its snapshot omits, and whether restores will select it.
 
 use crate::{
     address::{Address, At},
@@ -8,12 +8,12 @@ use crate::{
 use holdfast_core::message;
 use std::collections::BTreeMap;
 
-/// Snapshots that are looked at: enough to know what was there before.
+/// Number of recent snapshots to fetch; enough to include the new snapshot's predecessors.
 const LOOKED_AT: u32 = 50;
-/// Paths or patterns on one line, and problems: `describe snapshots` has them all.
+/// Maximum number of problems, and of paths or patterns on one line. `describe snapshots` lists all of them.
 const LISTED: usize = 5;
 
-/// Says it on standard error. The run is over, so that whatever goes wrong here is passed over.
+/// Prints the notes on standard error. The backup has already finished, so errors here are ignored.
 pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
     let Some(id) = job.snapshot.filter(|_| job.kind == "backup") else {
         return;
@@ -22,10 +22,10 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
         Ok(newest) => newest,
         Err(fault) => return tracing::debug!(%fault, "cannot read the new snapshot's details"),
     };
-    let Some(at) = newest.iter().position(|row| row.id == id) else {
+    let Some(index) = newest.iter().position(|row| row.id == id) else {
         return;
     };
-    for line in lines(&newest[at], newest.get(at + 1)) {
+    for line in lines(&newest[index], newest.get(index + 1)) {
         message!("{}", holdfast_core::escape(&line));
     }
     let latest = Address {
@@ -35,10 +35,10 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
     // A replay of WAL or Redis commands starts from the newest snapshot, whatever it contains.
     let replays = async || {
         let source = cluster.source(&job.source).await;
-        newest[at].position.is_some()
+        newest[index].position.is_some()
             || source.is_ok_and(|found| found.is_some_and(|found| found.postgres.is_some()))
     };
-    if at == 0
+    if index == 0
         && let Ok(choice) = cluster.latest(&latest, false, &newest).await
         && choice.snapshot.id != id
         && let Some(note) = choice.note
@@ -48,8 +48,9 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
     }
 }
 
-/// Patterns without effect are only named when the snapshot before had others: they are seldom wrong for long.
-fn lines(snapshot: &SnapshotRow, before: Option<&SnapshotRow>) -> Vec<String> {
+/// Formats the snapshot's failed paths, omitted paths and unused exclude patterns. A pattern that was already unused in
+/// the previous snapshot is skipped, because a mistake rarely stays uncorrected for long.
+fn lines(snapshot: &SnapshotRow, previous: Option<&SnapshotRow>) -> Vec<String> {
     let problems = snapshot.problems.iter().take(LISTED);
     let mut lines: Vec<String> = problems
         .map(|ProblemRow { path, reason, .. }| format!("FAILED {path}: {reason}"))
@@ -61,13 +62,13 @@ fn lines(snapshot: &SnapshotRow, before: Option<&SnapshotRow>) -> Vec<String> {
     for (reason, paths) in left_out {
         lines.push(format!("note: not in the snapshot: {}: {reason}", some(&paths)));
     }
-    let known = before
-        .map(|before| &before.unused_excludes[..])
+    let previously_unused = previous
+        .map(|previous| &previous.unused_excludes[..])
         .unwrap_or_default();
     let patterns = snapshot
         .unused_excludes
         .iter()
-        .filter(|pattern| !known.contains(pattern));
+        .filter(|pattern| !previously_unused.contains(pattern));
     let patterns: Vec<&str> = patterns.map(String::as_str).collect();
     if !patterns.is_empty() {
         lines.push(format!(
@@ -93,28 +94,28 @@ mod tests {
 
     #[test]
     fn what_is_not_in_a_snapshot_is_named() {
-        let mut now = snapshot(2);
+        let mut current = snapshot(2);
         let mount = |path: String| ProblemRow {
             path,
             path_hex: None,
             reason: "another file system".into(),
         };
-        now.left_out = (0..7).map(|n| mount(format!("/srv/{n}"))).collect();
-        now.unused_excludes = vec!["#recycle".into(), "*.bak".into()];
-        let told = lines(&now, None);
-        assert_eq!(told[0], "FAILED a\\xff: denied");
+        current.left_out = (0..7).map(|n| mount(format!("/srv/{n}"))).collect();
+        current.unused_excludes = vec!["#recycle".into(), "*.bak".into()];
+        let notes = lines(&current, None);
+        assert_eq!(notes[0], "FAILED a\\xff: denied");
         assert_eq!(
-            told[1],
+            notes[1],
             "note: not in the snapshot: /srv/0, /srv/1, /srv/2, /srv/3, /srv/4, and 2 more: another file system"
         );
         assert_eq!(
-            told[2],
+            notes[2],
             "note: exclude patterns that matched nothing: #recycle, *.bak"
         );
-        let mut before = snapshot(1);
-        before.unused_excludes = vec!["*.bak".into()];
-        assert!(lines(&now, Some(&before))[2].ends_with("nothing: #recycle"));
-        before.unused_excludes = now.unused_excludes.clone();
-        assert_eq!(lines(&now, Some(&before)).len(), 2);
+        let mut previous = snapshot(1);
+        previous.unused_excludes = vec!["*.bak".into()];
+        assert!(lines(&current, Some(&previous))[2].ends_with("nothing: #recycle"));
+        previous.unused_excludes = current.unused_excludes.clone();
+        assert_eq!(lines(&current, Some(&previous)).len(), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! `snapshot delete`, `undelete`, `hold` and `release`.
+//! The commands `snapshot delete`, `undelete`, `hold` and `release`.
 
 use crate::{
     address::{At, lacks_zone, parse_at},
@@ -11,12 +11,12 @@ use holdfast_core::{ErrorKind, SnapshotId, message};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// What became of a snapshot.
+/// The result of deleting or undeleting a snapshot.
 #[derive(Serialize)]
 struct Changed {
     snapshot: SnapshotId,
     state: &'static str,
-    /// Until then a deleted one can be brought back.
+    /// The time until which the deletion can be undone.
     undo_until: Option<String>,
 }
 
@@ -66,19 +66,19 @@ pub(crate) async fn undelete(cluster: &Cluster, text: &str, format: Format) -> R
     })
 }
 
-/// Why a snapshot stays, and until when; an empty reason releases it.
+/// The reason and expiry time of a hold on a snapshot. An empty reason releases the hold.
 #[derive(Default)]
 pub(crate) struct Hold {
     pub(super) reason: String,
     pub(super) until: Option<u64>,
 }
 
-/// Reads `--until`.
+/// Parses the value of `--until`.
 pub(crate) fn end_of_hold(text: &str) -> Result<u64> {
     time_of("--until", text)
 }
 
-/// The time that an option names.
+/// Parses the value of a time option into Unix milliseconds.
 pub(crate) fn time_of(option: &str, text: &str) -> Result<u64> {
     match parse_at(text) {
         Ok(At::Time(millis)) => Ok(millis),
@@ -88,7 +88,7 @@ pub(crate) fn time_of(option: &str, text: &str) -> Result<u64> {
     }
 }
 
-/// What became of a hold.
+/// The result of placing or releasing a hold.
 #[derive(Serialize)]
 struct Held<'h> {
     snapshot: SnapshotId,
@@ -122,7 +122,8 @@ pub(crate) async fn hold(cluster: &Cluster, text: &str, hold: &Hold, format: For
     })
 }
 
-/// The id that is meant. A source given with it must be the snapshot's: whoever mistypes one of the two is told.
+/// Resolves `text` to a snapshot ID. If `text` also names a source, the snapshot must belong to it, which catches a
+/// typing error in either part.
 async fn named(cluster: &Cluster, text: &str) -> Result<SnapshotId> {
     let (source, snapshot) = resolve_id(cluster, text).await?;
     if let Some(source) = source {

@@ -1,4 +1,4 @@
-//! `diff` of two snapshots.
+//! `diff`: lists the differences between two snapshots.
 
 mod secrets;
 mod text;
@@ -20,7 +20,7 @@ use holdfast_repo::Entry;
 use holdfast_restore::{Change, Difference, Snapshot, TreeEntry, compare, shown};
 use serde::Serialize;
 
-/// The most text that `--text` collects.
+/// Maximum number of bytes of text that `--text` collects.
 const TEXT_MAX: usize = 256 << 20;
 
 /// How text files are compared.
@@ -32,13 +32,13 @@ pub(crate) struct TextOptions {
 /// One path that differs.
 #[derive(Debug, Serialize)]
 struct DifferenceRow {
-    /// added, removed or changed.
+    /// `added`, `removed` or `changed`.
     change: &'static str,
     path: String,
-    /// The path's bytes where `path` is not exactly them.
+    /// The raw path in hex, if `path` does not represent it exactly.
     #[serde(skip_serializing_if = "Option::is_none")]
     path_hex: Option<String>,
-    /// What of it changed: type, content, mode, owner, mtime.
+    /// The attributes that changed: type, content, mode, owner or mtime.
     changed: Vec<&'static str>,
     before: Option<State>,
     after: Option<State>,
@@ -47,7 +47,7 @@ struct DifferenceRow {
     text: String,
 }
 
-/// An entry on one side.
+/// The attributes of an entry in one of the snapshots.
 #[derive(Debug, Serialize)]
 struct State {
     #[serde(rename = "type")]
@@ -128,7 +128,7 @@ fn respects(change: Change) -> Vec<&'static str> {
         (mtime, "mtime"),
     ];
     all.into_iter()
-        .filter(|(is, _)| *is)
+        .filter(|(has_changed, _)| *has_changed)
         .map(|(_, name)| name)
         .collect()
 }

@@ -1,4 +1,5 @@
-//! `find`: which snapshots have a file, and in which versions. Names are sealed, so it runs here, where the keys are.
+//! `find`: lists the versions of a file and the snapshots that contain them. File names are encrypted, so the search
+//! runs in the client, which has the keys.
 
 use super::{kind_and_size, modified_at};
 use crate::{
@@ -18,19 +19,19 @@ use holdfast_restore::{
 use serde::Serialize;
 use std::os::unix::ffi::OsStrExt as _;
 
-/// One state of a path.
+/// One version of a path.
 #[derive(Debug, Serialize)]
 struct VersionRow {
     source: SourceRef,
     path: String,
-    /// The path's bytes where `path` is not exactly them.
+    /// The raw path in hex, if `path` does not represent it exactly.
     #[serde(skip_serializing_if = "Option::is_none")]
     path_hex: Option<String>,
     #[serde(rename = "type")]
     kind: &'static str,
     size: u64,
     modified_at: String,
-    /// Those that have it, newest first.
+    /// The snapshots that contain this version, newest first.
     snapshots: Vec<SnapshotId>,
     first_saved_at: Option<String>,
     last_saved_at: Option<String>,
@@ -39,7 +40,7 @@ struct VersionRow {
 impl VersionRow {
     fn new(version: &Version, newest_first: &[SnapshotRow]) -> Self {
         let (kind, size) = kind_and_size(&version.entry.kind);
-        let saved_at = |at: Option<&usize>| output::time(newest_first[*at?].finished_millis);
+        let saved_at = |index: Option<&usize>| output::time(newest_first[*index?].finished_millis);
         Self {
             source: newest_first[version.snapshots[0]].source.clone(),
             path: shown(&version.path),
@@ -47,7 +48,11 @@ impl VersionRow {
             kind,
             size,
             modified_at: modified_at(&version.entry),
-            snapshots: version.snapshots.iter().map(|at| newest_first[*at].id).collect(),
+            snapshots: version
+                .snapshots
+                .iter()
+                .map(|index| newest_first[*index].id)
+                .collect(),
             first_saved_at: saved_at(version.snapshots.last()),
             last_saved_at: saved_at(version.snapshots.first()),
         }
@@ -102,25 +107,25 @@ async fn check_has_keys(cluster: &Cluster, snapshots: &[SnapshotRow]) -> Result<
 }
 
 pub(crate) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
-    let mut all = cluster.snapshots(args.source.as_ref(), false).await?;
-    all.retain(|row| row.state == "visible");
-    check_has_keys(cluster, &all).await?;
+    let mut snapshots = cluster.snapshots(args.source.as_ref(), false).await?;
+    snapshots.retain(|row| row.state == "visible");
+    check_has_keys(cluster, &snapshots).await?;
     let (opener, query) = (Opener::new(cluster).await?, Query::new(args.name.as_bytes()));
-    let matches = search(cluster, &opener, &all, &query).await?;
+    let matches = search(cluster, &opener, &snapshots, &query).await?;
     let rows: Vec<_> = matches
         .versions
         .iter()
-        .map(|version| VersionRow::new(version, &all))
+        .map(|version| VersionRow::new(version, &snapshots))
         .collect();
-    let unread = matches.unreadable;
+    let unreadable = matches.unreadable;
     let format = args.output.output;
     if !rows.is_empty() || matches!(format, Format::Json | Format::Yaml) {
         output::print(&output::rows(&rows, format)?)?;
     }
-    if unread > 0 {
+    if unreadable > 0 {
         let text = format!(
             "{} of the backups could not be searched",
-            count_of(unread, "part")
+            count_of(unreadable, "part")
         );
         return Err(fault(ErrorKind::Partial, text).with_hint(
             "check for missing keys with `holdfastctl key status`, and for damage with `holdfastctl verify`",
@@ -129,10 +134,10 @@ pub(crate) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
     if rows.is_empty() {
         let text = format!(
             "nothing in {} matches {}",
-            count_of(all.len(), "snapshot"),
+            count_of(snapshots.len(), "snapshot"),
             shown(args.name.as_bytes())
         );
-        let hint = if all.is_empty() {
+        let hint = if snapshots.is_empty() {
             "holdfastctl get snapshots"
         } else {
             "try a shorter part of the name, without a slash"

@@ -1,14 +1,14 @@
-//! What a walk on another thread finds, held in memory up to a bound.
+//! Collects the results of a tree walk that runs on another thread, up to a fixed limit.
 
 use crate::error::{Result, fault};
 use holdfast_core::ErrorKind;
 use parking_lot::Mutex;
 use std::{ops::ControlFlow, sync::Arc};
 
-/// Most things of one listing.
+/// Maximum number of items in one listing.
 const LISTED_MAX: usize = 2_000_000;
 
-/// The things found so far.
+/// The items collected so far.
 pub(super) struct Gathered<T>(Arc<Mutex<Vec<T>>>);
 
 impl<T: Send + 'static> Gathered<T> {
@@ -16,13 +16,13 @@ impl<T: Send + 'static> Gathered<T> {
         Self(Arc::default())
     }
 
-    /// For the walk: takes what it finds, and ends it past the bound.
+    /// Returns a visitor that collects items and stops the walk once the limit is exceeded.
     pub(super) fn sink(&self) -> impl FnMut(T) -> ControlFlow<()> + Send + use<T> {
-        let found = Arc::clone(&self.0);
-        move |thing| {
-            let mut found = found.lock();
-            found.push(thing);
-            if found.len() > LISTED_MAX {
+        let items = Arc::clone(&self.0);
+        move |item| {
+            let mut items = items.lock();
+            items.push(item);
+            if items.len() > LISTED_MAX {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())
@@ -30,18 +30,18 @@ impl<T: Send + 'static> Gathered<T> {
         }
     }
 
-    /// All that was found, once the walk is over.
+    /// Returns the collected items after the walk has finished.
     pub(super) fn take(&self) -> Vec<T> {
         std::mem::take(&mut *self.0.lock())
     }
 }
 
-/// Refuses a list beyond the bound. `what` it is a list of.
-pub(super) fn bounded<T>(list: Vec<T>, what: &str) -> Result<Vec<T>> {
+/// Fails if `list` exceeds the limit. `noun` names its items in the error message.
+pub(super) fn bounded<T>(list: Vec<T>, noun: &str) -> Result<Vec<T>> {
     if list.len() > LISTED_MAX {
         return Err(fault(
             ErrorKind::TooLarge,
-            format!("more than {LISTED_MAX} {what}"),
+            format!("more than {LISTED_MAX} {noun}"),
         ));
     }
     Ok(list)

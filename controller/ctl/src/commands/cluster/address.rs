@@ -1,4 +1,4 @@
-//! `address`: where agents and command lines find the controllers.
+//! `address`: manages the controller addresses that are advertised to agents and clients.
 
 use crate::{
     cli::AddressCommand,
@@ -13,7 +13,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 use std::net::SocketAddr;
 
-/// How to open a controller that listens on loopback to other hosts.
+/// Instructions for making a controller that listens on loopback reachable from other hosts.
 pub(crate) const HOW_TO_ADMIT_HOSTS: &str = "set `listen = \"0.0.0.0:PORT\"` in controller.toml with the current port, restart the controller, and run \
          `holdfastctl address add HOST:PORT`";
 
@@ -38,17 +38,17 @@ pub(crate) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()
         AddressCommand::Remove { address, output } => (put(cluster, address, true).await?, output.output),
         AddressCommand::List(output) => (status::ask(cluster).await?.addresses, output.output),
     };
-    let told = Told { addresses };
-    output::report_as(&told, format, || match format {
-        Format::Name => told
+    let advertised = Told { addresses };
+    output::report_as(&advertised, format, || match format {
+        Format::Name => advertised
             .addresses
             .iter()
             .map(|address| format!("{address}\n"))
             .collect(),
-        _ if told.addresses.is_empty() => {
+        _ if advertised.addresses.is_empty() => {
             "no addresses are advertised besides those in the join tokens\n".into()
         }
-        _ => format!("advertised addresses: {}\n", told.addresses.join(", ")),
+        _ => format!("advertised addresses: {}\n", advertised.addresses.join(", ")),
     })
 }
 
@@ -72,12 +72,12 @@ async fn put(cluster: &Cluster, address: String, remove: bool) -> Result<Vec<Str
         address,
         remove,
     };
-    let answer = retry(|| {
+    let response = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
         async move { control.put_address(request).await }
     })
     .await?;
-    let addresses = answer.into_inner().addresses;
+    let addresses = response.into_inner().addresses;
     cluster.context.learn_addresses(&addresses, &cluster.notices);
     Ok(addresses)
 }

@@ -24,9 +24,9 @@ use holdfast_store::{Area, ObjectKind, ObjectName, Store};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Objects in memory at a time.
+/// Number of concurrent uploads. Each holds one object in memory.
 const TRANSFERS: usize = 2;
-/// How long an import waits for a moment without running backups.
+/// How long an import waits for running backups to finish.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(600);
 const QUIET_POLL: Duration = Duration::from_secs(2);
 
@@ -39,17 +39,18 @@ struct Uploaded<'a> {
     roots: BTreeSet<SnapshotId>,
 }
 
-/// Which former members a command has resolved.
+/// How many of the former members a command has resolved.
 pub(super) enum Resolved {
-    /// There were none.
+    /// There were no former members.
     Nothing,
-    /// Others remain.
+    /// Unresolved members remain.
     Some,
-    /// The last ones.
+    /// No unresolved members remain.
     All,
 }
 
-/// Fails if there are former members and the arguments name none of them.
+/// Imports the named former members or declares them lost. Fails if there are former members and the arguments name
+/// none of them.
 pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMemberArgs) -> Result<Resolved> {
     let before = list(cluster).await?;
     let is_unresolved = |name: &Name| before.members.iter().any(|member| member.name == name.as_str());
@@ -105,11 +106,11 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         }
         let mut weaker = BTreeSet::new();
         for store in uploaded {
-            let found = merge(cluster, &kit, &store).await?;
-            if found.is_empty() || args.accept_policies {
+            let weaker_policies = merge(cluster, &kit, &store).await?;
+            if weaker_policies.is_empty() || args.accept_policies {
                 resolve(cluster, store.name.as_str(), store.store.id().as_bytes(), false).await?;
             } else {
-                weaker.extend(found);
+                weaker.extend(weaker_policies);
             }
         }
         check_policies(&weaker)?;
@@ -157,7 +158,8 @@ fn unresolved(members: &[v1::FormerMember]) -> String {
     )
 }
 
-/// Retention must not resume unnoticed under policies that the former members had replaced.
+/// Fails if the current policies retain less than those of the former members, so that retention does not resume
+/// unnoticed.
 fn check_policies(weaker: &BTreeSet<String>) -> Result<()> {
     if weaker.is_empty() {
         return Ok(());
@@ -170,7 +172,7 @@ fn check_policies(weaker: &BTreeSet<String>) -> Result<()> {
         .with_hint("apply the former settings and repeat this command, or repeat it with --accept-policies"))
 }
 
-/// A former member that still runs could acknowledge more after its import.
+/// Fails if a former member is still running, because it could acknowledge more data after its import.
 async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse) -> Result<()> {
     let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root).map_err(lift)?;
     let tls = &tls;
@@ -180,11 +182,11 @@ async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse
         // A new member may have taken over the address. It then has our generation and the same former members.
         if u64::from(address.generation().get()) == former.generation {
             let mut client = FailoverServiceClient::new(connection);
-            let theirs = client
+            let response = client
                 .list_former_members(v1::ListFormerMembersRequest {})
                 .await
                 .ok()?;
-            if theirs.get_ref() == former {
+            if response.get_ref() == former {
                 return None;
             }
         }
@@ -201,7 +203,7 @@ async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse
     .with_hint("stop them (systemctl disable --now holdfast-controller), then repeat the command"))
 }
 
-/// Opens a former member's store. A rebuilt member often has its store at the same path.
+/// Opens a former member's store. Checks that it is not the store of a rebuilt member, which often has the same path.
 async fn open(kit: &RecoveryKit, name: &Name, path: &str, generation: u64) -> Result<Arc<dyn Store>> {
     let option = format!("--import {name}=STORE");
     let store = recover::open_directory(path).map_err(|fault| Fault {
@@ -271,7 +273,8 @@ async fn upload<'a>(
     })
 }
 
-/// Returns the bytes sent. A corrupt object is skipped; the takeover reports the backups that need it.
+/// Uploads one object and returns the bytes sent. A corrupt object is skipped; the takeover reports the backups that
+/// need it.
 async fn send(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result<u64> {
     let bytes = store.get(name, limits::PACK_MAX).await.map_err(lift)?;
     let parts: Vec<_> = bytes
@@ -291,8 +294,8 @@ async fn send(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result
     }
 }
 
-/// Adds the uploaded roots to the catalog. Fails unless all of them are there afterwards. Returns the sources whose
-/// policies retain less than the former member's.
+/// Adds the uploaded roots to the catalog, and fails if any of them is not imported. Returns the sources whose policies
+/// retain less than the former member's.
 async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Result<Vec<String>> {
     let Uploaded { name, path, .. } = from;
     let recovery = Recovery::open(Arc::clone(&from.store), kit).await.map_err(lift)?;
@@ -308,7 +311,7 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Res
         part.roots.retain(is_new);
     }
     let divergent_before = divergent_wal(cluster).await?;
-    let taken = take_over(cluster, parts).await?;
+    let imported = take_over(cluster, parts).await?;
     if let count @ 1.. = divergent_wal(cluster).await?.saturating_sub(divergent_before) {
         message!(
             "warning: {name} has {} whose names exist here with different content. Keep {path}, from which \
@@ -318,14 +321,17 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Res
     }
     message!(
         "{name}: imported {} and {} of archived WAL, and repaired {}",
-        count_of(taken.snapshots.saturating_sub(taken.known_snapshots), "snapshot"),
-        count_of(taken.pages.saturating_sub(taken.known_pages), "page"),
-        count_of(taken.repaired, "damaged object")
+        count_of(
+            imported.snapshots.saturating_sub(imported.known_snapshots),
+            "snapshot"
+        ),
+        count_of(imported.pages.saturating_sub(imported.known_pages), "page"),
+        count_of(imported.repaired, "damaged object")
     );
-    for snapshot in &taken.holds {
+    for snapshot in &imported.holds {
         message!("note: snapshot {snapshot} is now held, as it was on {name}");
     }
-    for source in &taken.bare_sources {
+    for source in &imported.bare_sources {
         message!("warning: apply source {source} again, because the store has no copy of its document");
     }
     let gaps = recovery.missing_roots();
@@ -334,25 +340,26 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Res
             "warning: the store of {name} lacks backups that its catalog lists; another former member may have them"
         );
     }
-    let left = (from.roots.len() as u64).saturating_sub(taken.snapshots + taken.pages);
-    if left == 0 {
+    let not_imported = (from.roots.len() as u64).saturating_sub(imported.snapshots + imported.pages);
+    if not_imported == 0 {
         former_tails::check(cluster, name, path, &*from.store).await?;
-        return Ok(taken.weaker_policies);
+        return Ok(imported.weaker_policies);
     }
     for reason in refused
         .iter()
         .map(|refused| &refused.reason)
-        .chain(&taken.reasons)
+        .chain(&imported.reasons)
     {
         message!("warning: {reason}");
     }
-    Err(fault(ErrorKind::Findings, format!("snapshots or WAL pages of {name} that could not be imported: {left}")).with_hint(format!(
+    Err(fault(ErrorKind::Findings, format!("snapshots or WAL pages of {name} that could not be imported: {not_imported}")).with_hint(format!(
         "keep {path}, from which `holdfastctl recover --from {path} --kit FILE` restores them. Import the other former members \
          and try again, or continue without them: holdfastctl site failback --lost {name}"
     )))
 }
 
-/// How many WAL files of all sources were submitted under a name that already had another content.
+/// Returns the number of WAL files, across all sources, that were submitted under a name that already had different
+/// content.
 async fn divergent_wal(cluster: &Cluster) -> Result<u64> {
     let sources = pages(|after| async {
         let request = v1::ListRequest { after, limit: 0 };
@@ -367,12 +374,12 @@ async fn divergent_wal(cluster: &Cluster) -> Result<u64> {
         .sum())
 }
 
-/// The catalog accepts a takeover only while no backup is running.
+/// Runs a takeover, retrying while backups are running, because the catalog refuses it until they finish.
 async fn take_over(cluster: &Cluster, parts: Vec<v1::TakeOverRequest>) -> Result<v1::TakeOverResponse> {
     let (deadline, mut is_waiting) = (Instant::now() + QUIET_TIMEOUT, false);
     loop {
-        let taken = retry(|| async { cluster.control().take_over(stream::iter(parts.clone())).await });
-        match taken.await {
+        let attempt = retry(|| async { cluster.control().take_over(stream::iter(parts.clone())).await });
+        match attempt.await {
             Err(Fault {
                 kind: ErrorKind::Conflict,
                 message,

@@ -24,21 +24,21 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time for the survivor to start serving. It may first repair its store from secondary stores.
+/// Timeout for the surviving controller to start serving. It may first repair its store from secondary stores.
 const START_TIMEOUT: Duration = Duration::from_secs(1800);
-/// Time for a controller to answer one call.
+/// Timeout for one call to a controller.
 const CALL_TIMEOUT: Duration = Duration::from_secs(180);
 
 const RETURN_HINT: &str = "see \"Returning to an abandoned generation\" in the runbook for a lost site";
 
 type Preview = v1::PreviewForcedFailoverResponse;
 
-/// Returns a connection to the new generation once it serves.
+/// Forces the failover, and returns a connection to the new generation once it is serving.
 pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Result<Cluster> {
     let context = Context::load(dir.clone())?;
     let kit = load_kit(&context, args.kit.as_ref())?;
-    let holder = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
-    let tls = ClientTls::new(&holder, &context.root).map_err(lift)?;
+    let kit_identity = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
+    let tls = ClientTls::new(&kit_identity, &context.root).map_err(lift)?;
     let mut known = context.addresses.clone();
     if let Some(address) = &args.address {
         let address = with_port(address).map_err(lift)?;
@@ -109,7 +109,7 @@ pub(super) fn load_kit(context: &Context, path: Option<&PathBuf>) -> Result<Reco
     Ok(kit)
 }
 
-/// Fails unless `--yes` was given or a person agrees.
+/// Fails unless `--yes` was given or the user confirms at a terminal.
 pub(super) async fn confirm(yes: bool, question: &str) -> Result<()> {
     if yes {
         return Ok(());
@@ -151,7 +151,7 @@ async fn preview(all: &Addresses, address: &str, tls: &ClientTls) -> Result<Prev
         .into_inner())
 }
 
-/// The controller at the site that knows the most. Refuses if any controller reports a quorum.
+/// Chooses the most up-to-date controller at the site. Refuses if any controller reports a quorum.
 fn choose<'a>(site: &Name, previews: Vec<(&'a String, Result<Preview>)>) -> Result<(&'a String, Preview)> {
     let (mut answers, mut others) = (Vec::new(), Vec::new());
     for (address, preview) in previews {
@@ -235,7 +235,7 @@ async fn wait_until_serving(dir: &std::path::Path, address: &str) -> Result<Clus
         let serving = async {
             let cluster = Cluster::connect(context, crate::report::notices()).await?;
             cluster.members().await?;
-            // The list was reordered only in memory so far.
+            // Persist the new order of addresses, which so far exists only in memory.
             Context::load(dir.to_owned())?.learn_addresses(&[address.to_owned()], &cluster.notices);
             Ok::<_, holdfast_net::Fault>(cluster)
         };

@@ -1,6 +1,7 @@
 //! Checks that a former member's stream tails contain nothing that the cluster lacks.
 //!
-//! Tails are not imported: the new generation may have continued the same streams with other content.
+//! Stream tails are not imported, because the new generation may have continued the same streams with different
+//! content.
 
 use crate::{
     cluster::{Cluster, retry},
@@ -87,7 +88,7 @@ fn list(dir: &Path) -> io::Result<Vec<TailId>> {
     Ok(ids)
 }
 
-/// Reads one byte more than any tail has, so that a longer file is refused.
+/// Reads one byte more than the maximum size of a tail, so that an oversized file is refused.
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?

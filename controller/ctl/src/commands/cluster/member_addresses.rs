@@ -24,10 +24,10 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time for members that have found each other to elect a leader and start serving.
+/// Timeout for members that have found each other to elect a leader and start serving.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns a connection to the cluster at its new addresses.
+/// Changes the members' addresses, and returns a connection to the cluster at the new ones.
 pub(super) async fn set(dir: &Path, args: &SetAddressArgs) -> Result<Cluster> {
     let members: Vec<v1::MemberAddress> = args
         .members
@@ -86,29 +86,29 @@ fn load_context(dir: &Path, members: &[v1::MemberAddress]) -> Result<Context> {
     Ok(context)
 }
 
-/// Sends the new addresses to every controller that answers. Fails only if none accepts them: old addresses and a witness
-/// do not answer.
+/// Sends the new addresses to every controller that responds. Fails only if none accepts them, because old addresses
+/// and witnesses are not expected to respond.
 async fn locate(context: &Context, kit: Option<&PathBuf>, members: &[v1::MemberAddress]) -> Result<()> {
     let kit = forced::load_kit(context, kit)?;
-    let holder = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
-    let tls = &ClientTls::new(&holder, &context.root).map_err(lift)?;
+    let kit_identity = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
+    let tls = &ClientTls::new(&kit_identity, &context.root).map_err(lift)?;
     let addresses = &Addresses::new(&context.addresses).map_err(lift)?;
     addresses.generation().keep_in(&context.dir, context.cluster);
-    let answers = join_all(context.addresses.iter().map(|address| async move {
+    let responses = join_all(context.addresses.iter().map(|address| async move {
         let request = v1::LocateMembersRequest {
             members: members.to_vec(),
         };
         let mut client = forced::client(addresses, address, tls).await?;
         Ok::<_, Fault>(client.locate_members(request).await?.into_inner().problems)
     }));
-    let (answers, failures): (Vec<_>, Vec<_>) = answers.await.into_iter().partition(Result::is_ok);
+    let (responses, failures): (Vec<_>, Vec<_>) = responses.await.into_iter().partition(Result::is_ok);
     let failures = failures.into_iter().filter_map(Result::err);
-    if answers.is_empty()
+    if responses.is_empty()
         && let Some(fault) = failures.min_by_key(|fault| fault.kind.is_transient())
     {
         return Err(fault);
     }
-    for problem in answers.into_iter().flatten().flatten().collect::<BTreeSet<_>>() {
+    for problem in responses.into_iter().flatten().flatten().collect::<BTreeSet<_>>() {
         message!("warning: {problem}");
     }
     Ok(())

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often `add --wait` prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// Most voters; further members stay learners.
+/// Maximum number of voters. Additional members remain learners.
 const VOTERS_MAX: usize = 5;
 
 pub(crate) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) -> Result<()> {
@@ -76,7 +76,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) ->
 }
 
 async fn upgrade(cluster: &Cluster, format: output::Format) -> Result<()> {
-    let answer = retry(|| async {
+    let response = retry(|| async {
         cluster
             .control()
             .upgrade_cluster(v1::UpgradeClusterRequest {})
@@ -85,7 +85,7 @@ async fn upgrade(cluster: &Cluster, format: output::Format) -> Result<()> {
     let v1::UpgradeClusterResponse {
         previous_level,
         level,
-    } = answer.await?.into_inner();
+    } = response.await?.into_inner();
     let outcome = serde_json::json!({"previous_level": previous_level, "level": level});
     output::report_as(&outcome, format, || {
         if level == previous_level {
@@ -119,10 +119,12 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
     let is_moved =
         |member: &&v1::Member| names.contains(&member.name) && !site.is_empty() && member.site != site;
     if let Some(v1::Member {
-        name, site: known, ..
+        name,
+        site: current_site,
+        ..
     }) = members.iter().find(is_moved)
     {
-        let text = format!("controller {name} is already a member at site {known}");
+        let text = format!("controller {name} is already a member at site {current_site}");
         return Err(
             fault(ErrorKind::Conflict, text).with_hint(format!("holdfastctl site assign {name} {site}"))
         );
@@ -140,7 +142,7 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
             agent.name
         );
     }
-    // All of them first, so that a mistyped name or a stopped controller changes nothing.
+    // Issue all CAs before adding any member, so that a mistyped name or a stopped controller changes nothing.
     if let Some(kit) = &kit {
         for name in new.clone() {
             issue_ca(&mut cluster.control(), kit, name).await?;
@@ -180,7 +182,8 @@ pub(crate) async fn issue_ca(control: &mut Control, kit: &RecoveryKit, name: &st
     Ok(())
 }
 
-/// Waits until the leader is in contact with these members, and with `in_sync` until they hold all data and vote if they can.
+/// Waits until the leader is in contact with these members. With `in_sync`, also waits until they hold all data and, if
+/// eligible, have become voters.
 async fn wait_for(cluster: &Cluster, names: &[String], in_sync: bool) -> Result<()> {
     let (mut healthy_at, mut printed_at, mut last_missing) = (Instant::now(), Instant::now(), 0);
     loop {

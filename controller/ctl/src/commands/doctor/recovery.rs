@@ -1,4 +1,4 @@
-//! The promise that one store and the recovery kit bring everything back.
+//! The `doctor` checks that one store and the recovery kit are enough to restore everything.
 
 use super::{Checks, get};
 use crate::{
@@ -14,16 +14,16 @@ use holdfast_net::{
 use holdfast_proto::v1;
 use std::path::Path;
 
-/// The store's half.
+/// Checks that the store has all objects that an offline restore needs.
 pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
     const CHECK: &str = "recovery";
-    let found = match cluster
+    let response = match cluster
         .control()
         .check_recovery(v1::CheckRecoveryRequest {})
         .await
     {
-        Ok(found) => found.into_inner(),
-        // An earlier version.
+        Ok(response) => response.into_inner(),
+        // Older controllers do not support this check.
         Err(status) if status.code() == tonic::Code::Unimplemented => return,
         Err(status) if status.code() == tonic::Code::PermissionDenied && cluster.context.is_user() => {
             return holdfast_core::message!("note: the store was not checked: {}", status.message());
@@ -36,23 +36,23 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
             );
         }
     };
-    if !found.repaired.is_empty() {
+    if !response.repaired.is_empty() {
         checks.bad(
             CHECK,
             format!(
                 "missing or corrupt in the store, and now repaired: {}",
-                found.repaired.join(", ")
+                response.repaired.join(", ")
             ),
             "the disk may have lost more data: holdfastctl verify --read-data",
         );
     }
-    if found.roots_missing > 0 || found.packs_missing > 0 {
+    if response.roots_missing > 0 || response.packs_missing > 0 {
         checks.bad(
             CHECK,
             format!(
                 "the store is missing {} and {}",
-                count_of(found.roots_missing, "root"),
-                count_of(found.packs_missing, "pack")
+                count_of(response.roots_missing, "root"),
+                count_of(response.packs_missing, "pack")
             ),
             "holdfastctl verify",
         );
@@ -64,7 +64,7 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
     }
 }
 
-/// The kit's half.
+/// Checks that the recovery kit decrypts the keys of every vault.
 pub(super) async fn kit(cluster: &Cluster, path: &Path, checks: &mut Checks) {
     match open_vaults(cluster, path).await {
         Ok(count) => checks.good("recovery kit", format!("decrypts every vault ({count})")),

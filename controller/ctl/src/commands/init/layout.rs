@@ -1,4 +1,5 @@
-//! Where the first controller's files go: into one directory, or for the shipped service to where its unit looks for them.
+//! The locations of the first controller's files: either a single directory, or the paths that the packaged systemd
+//! unit expects.
 
 use crate::error::{Result, invalid, io};
 use holdfast_core::Accounts;
@@ -9,26 +10,26 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where holdfast-controller.service reads its configuration.
+/// The directory from which holdfast-controller.service reads its configuration.
 pub(crate) const SERVICE_CONFIG_DIR: &str = "/etc/holdfast";
-/// Where it may write.
+/// The directory that the service may write to.
 const SERVICE_STATE_DIR: &str = "/var/lib/holdfast-controller";
-/// Whom it runs as.
+/// The account that the service runs as.
 pub(super) const SERVICE_USER: &str = "holdfast";
-/// Longest configuration that is looked into.
+/// Maximum size of a configuration file that is read.
 const CONFIG_MAX: usize = 1 << 20;
 
 /// The directories of a controller.
 #[derive(Debug)]
 pub(crate) struct Layout {
     pub(super) config_dir: PathBuf,
-    /// Data and store, unless a configuration says otherwise.
+    /// The parent of the data and store directories, unless an existing configuration overrides them.
     pub(super) state_dir: PathBuf,
     pub(super) identity: PathBuf,
 }
 
 impl Layout {
-    /// With the configuration in that directory.
+    /// Returns the layout for a configuration in `controller_dir`.
     pub(crate) fn of(controller_dir: &Path) -> Result<Self> {
         let config_dir =
             std::path::absolute(controller_dir).map_err(io("find the controller's directory"))?;
@@ -43,14 +44,14 @@ impl Layout {
             state_dir,
         };
         if layout.config().exists() {
-            // It stays as it is: the controller looks where it says.
+            // An existing configuration is not changed, so the identity must be stored where it specifies.
             layout.identity =
                 identity_in(&layout.config()).unwrap_or_else(|| layout.config_dir.join("identity"));
         }
         Ok(layout)
     }
 
-    /// The configuration.
+    /// The path of the configuration file.
     pub(super) fn config(&self) -> PathBuf {
         self.config_dir.join("controller.toml")
     }
@@ -80,31 +81,32 @@ impl Layout {
             return Ok(());
         };
         let failed = || io(format!("make {SERVICE_USER} the owner of {}", store.display()));
-        // A directory after its content, so that its new owner cannot put links in the way.
-        let mut left = vec![(store.canonicalize().map_err(failed())?, true)];
-        while let Some((path, is_unread)) = left.pop() {
-            if !is_unread {
+        // Change a directory's owner after that of its content, so that the new owner cannot plant symlinks during the
+        // walk.
+        let mut pending = vec![(store.canonicalize().map_err(failed())?, true)];
+        while let Some((path, needs_listing)) = pending.pop() {
+            if !needs_listing {
                 lchown(&path, Some(uid), Some(gid)).map_err(failed())?;
                 continue;
             }
             let entries = fs::read_dir(&path).map_err(failed())?;
-            left.push((path, false));
+            pending.push((path, false));
             for entry in entries {
                 let entry = entry.map_err(failed())?;
                 if !holdfast_store::is_foreign(&entry.file_name()) {
-                    left.push((entry.path(), entry.file_type().map_err(failed())?.is_dir()));
+                    pending.push((entry.path(), entry.file_type().map_err(failed())?.is_dir()));
                 }
             }
         }
         Ok(())
     }
 
-    /// Whether the shipped unit finds them.
+    /// Whether this is the layout of the packaged systemd unit.
     pub(super) fn is_of_service(&self) -> bool {
         self.config_dir == Path::new(SERVICE_CONFIG_DIR)
     }
 
-    /// Makes the configuration's directory, which all may enter where a service reads it.
+    /// Creates the configuration directory. It is world-readable if the service reads it.
     pub(super) fn make_config_dir(&self) -> Result<()> {
         let dir = &self.config_dir;
         let is_new = !dir.exists();
@@ -116,24 +118,24 @@ impl Layout {
         Ok(())
     }
 
-    /// Makes the service's user the owner of what it must read and write. Says whether there is such a user; the unit gives it the
-    /// state directory, too, when it first starts.
+    /// Makes the service's user the owner of the files that it must read and write. Returns whether that user exists.
+    /// The unit also assigns the state directory to the user when it first starts.
     pub(super) fn give_to_service(&self) -> Result<bool> {
         let Some((uid, gid)) = service_account()? else {
             return Ok(false);
         };
-        let named = |path: &Path| io(format!("make {SERVICE_USER} the owner of {}", path.display()));
+        let failed = |path: &Path| io(format!("make {SERVICE_USER} the owner of {}", path.display()));
         let mut paths = vec![self.identity.clone()];
-        for entry in fs::read_dir(&self.identity).map_err(named(&self.identity))? {
-            paths.push(entry.map_err(named(&self.identity))?.path());
+        for entry in fs::read_dir(&self.identity).map_err(failed(&self.identity))? {
+            paths.push(entry.map_err(failed(&self.identity))?.path());
         }
         if self.state_dir.exists() {
             paths.push(self.state_dir.clone());
         }
         for path in paths {
-            // Only what root has just made; whatever belongs to somebody else does so for a reason.
-            if fs::symlink_metadata(&path).map_err(named(&path))?.uid() == 0 {
-                lchown(&path, Some(uid), Some(gid)).map_err(named(&path))?;
+            // Change only files that root has just created. Any other owner is assumed to be deliberate.
+            if fs::symlink_metadata(&path).map_err(failed(&path))?.uid() == 0 {
+                lchown(&path, Some(uid), Some(gid)).map_err(failed(&path))?;
             }
         }
         Ok(true)
@@ -153,7 +155,7 @@ fn table_in(config: &Path) -> Option<toml::Table> {
     std::str::from_utf8(&bytes).ok()?.parse().ok()
 }
 
-/// What a configuration says of the identity.
+/// Returns the `identity_dir` of a configuration file.
 fn identity_in(config: &Path) -> Option<PathBuf> {
     let table = table_in(config)?;
     let dir = PathBuf::from(table.get("identity_dir")?.as_str()?);

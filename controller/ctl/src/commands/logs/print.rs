@@ -1,4 +1,4 @@
-//! Prints log lines: exact bytes into a pipe, and with control characters escaped on a terminal.
+//! Prints log lines. A pipe receives the exact bytes; on a terminal, control characters are escaped.
 
 use super::read::Sink;
 use crate::{
@@ -24,15 +24,15 @@ struct JsonLine<'a> {
     file: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     file_hex: Option<String>,
-    /// Without its newline.
+    /// The line without its newline.
     line: Cow<'a, str>,
     /// The exact bytes, if they are not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     line_hex: Option<String>,
-    /// The line had no newline.
+    /// Whether the line had no newline.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
-    /// The fields of a journal entry.
+    /// The fields of a journald entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     fields: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
 }
@@ -157,7 +157,7 @@ impl Output {
     }
 }
 
-/// An entry in the style of `journalctl --output=short-iso`.
+/// Formats a journald entry in the style of `journalctl --output=short-iso`.
 fn journal_line(entry: &[u8]) -> Vec<u8> {
     let field = |name| journald::field(entry, name);
     let micros =
@@ -187,7 +187,7 @@ fn for_terminal(text: &[u8]) -> String {
     columns.join("\t")
 }
 
-/// JSON permits some control characters and bidirectional overrides in strings.
+/// Escapes the control characters and bidirectional overrides that JSON permits in strings.
 fn escape_json(json: &str) -> String {
     let escaped = json.chars().map(|c| {
         let plain = c.to_string();

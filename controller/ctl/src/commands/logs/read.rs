@@ -8,14 +8,14 @@ use holdfast_core::{ErrorKind, HasKind as _, StreamId, UnixMillis, message, now,
 use holdfast_logs::{Event, events, journald};
 use holdfast_restore::{RestoreError, StreamError, StreamReader, logs::PathFilter, shown};
 
-/// Stored data that ends earlier than this before now is pointed out.
+/// A note is printed if the stored data ends more than this long ago.
 const STALE_MS: u64 = 60_000;
 
-/// Which lines are wanted. Both times are inclusive.
+/// The lines to read. Both times are inclusive.
 pub(super) struct Query {
     pub since: UnixMillis,
     pub until: UnixMillis,
-    /// Without patterns, every log is wanted.
+    /// An empty filter selects every log.
     pub files: PathFilter,
 }
 
@@ -31,9 +31,9 @@ pub(super) trait Sink {
     fn journal_entry(&mut self, time: UnixMillis, entry: &[u8]) -> Result<()>;
 }
 
-/// Returns the number of gaps.
+/// Passes the selected data to `sink`. Returns the number of gaps.
 pub(super) async fn run(journals: &[StreamReader], query: &Query, sink: &mut dyn Sink) -> Result<u64> {
-    let mut reading = Reading {
+    let mut reader = Reading {
         query,
         sink,
         gaps: 0,
@@ -41,7 +41,7 @@ pub(super) async fn run(journals: &[StreamReader], query: &Query, sink: &mut dyn
     };
     for journal in journals {
         for stream in journal.ids() {
-            reading.stream(journal, stream).await?;
+            reader.stream(journal, stream).await?;
         }
     }
     let spans = journals.iter().flat_map(StreamReader::spans);
@@ -56,12 +56,12 @@ pub(super) async fn run(journals: &[StreamReader], query: &Query, sink: &mut dyn
         Some(end) if end < query.until && end + STALE_MS < unix_millis(now()) => {
             message!("note: the stored data ends at {}", short_time(end));
         }
-        Some(_) if !reading.has_matched && !query.files.is_empty() => {
+        Some(_) if !reader.has_matched && !query.files.is_empty() => {
             message!("note: no log that matches the pattern has lines in this range");
         }
         Some(_) => {}
     }
-    Ok(reading.gaps)
+    Ok(reader.gaps)
 }
 
 struct Reading<'a> {
@@ -149,7 +149,7 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Expired lines are a gap only if they were asked for.
+    /// Reports missing lines at the start of a stream. They count as a gap only if the query has a start time.
     fn missing_start(&mut self, text: &str) {
         if self.query.since == 0 {
             message!("note: {text}");

@@ -24,7 +24,7 @@ use std::{
 
 /// How often the report is requested during the cleanup.
 const POLL: Duration = Duration::from_millis(300);
-/// The largest report or certificate file that is read.
+/// Maximum size of a report or certificate file.
 const FILE_MAX: usize = holdfast_core::limits::MESSAGE_MAX;
 
 pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> {
@@ -127,7 +127,7 @@ struct Verified {
     signed_at: Option<String>,
 }
 
-/// Needs no connection.
+/// Verifies the signature of an exported report without contacting the cluster.
 pub(crate) fn verify(
     config_dir: Option<PathBuf>,
     path: &Path,
@@ -141,10 +141,10 @@ pub(crate) fn verify(
         None => Context::load(context::directory(config_dir)?)?.root,
     };
     let file = durable::read(path, FILE_MAX).map_err(lift)?;
-    let invalid = |why: &dyn std::fmt::Display| {
+    let invalid = |reason: &dyn std::fmt::Display| {
         fault(
             ErrorKind::Findings,
-            format!("{} is not an authentic report: {why}", path.display()),
+            format!("{} is not an authentic report: {reason}", path.display()),
         )
     };
     let file = std::str::from_utf8(&file).map_err(|error| invalid(&error))?;

@@ -1,4 +1,4 @@
-//! Shows the progress of a run on standard error, also across failovers.
+//! Shows the progress of a recovery run on standard error, and keeps following it across failovers.
 
 use crate::{
     cluster::Cluster,
@@ -33,7 +33,7 @@ pub(super) async fn follow(cluster: &Cluster, id: &str) -> Result<RunReport> {
 }
 
 async fn poll(cluster: &Cluster, id: &str) -> Result<RunReport> {
-    let (mut display, mut answered) = (Display::default(), Instant::now());
+    let (mut display, mut last_response) = (Display::default(), Instant::now());
     loop {
         match recovery::next_revision(cluster, id, display.revision).await {
             Ok(report) => {
@@ -43,9 +43,9 @@ async fn poll(cluster: &Cluster, id: &str) -> Result<RunReport> {
                 if !report.state.is_active() {
                     return Ok(report);
                 }
-                (display.revision, answered) = (report.revision, Instant::now());
+                (display.revision, last_response) = (report.revision, Instant::now());
             }
-            Err(fault) if fault.kind.is_transient() && answered.elapsed() < OUTAGE_MAX => {
+            Err(fault) if fault.kind.is_transient() && last_response.elapsed() < OUTAGE_MAX => {
                 tracing::debug!(%fault, "lost the connection while following the run");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -54,7 +54,7 @@ async fn poll(cluster: &Cluster, id: &str) -> Result<RunReport> {
     }
 }
 
-/// What has been printed.
+/// Tracks what has already been printed, so that only changes are shown.
 #[derive(Default)]
 struct Display {
     revision: u64,

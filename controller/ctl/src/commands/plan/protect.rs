@@ -29,7 +29,7 @@ struct Moved {
     /// The document of `source`, if that does not exist yet.
     proposal: Option<Value>,
     is_backed_up: bool,
-    /// The rest of the original may still be in use.
+    /// Whether only part of the original was recovered. The rest may still be in use.
     is_partial: bool,
 }
 
@@ -191,7 +191,8 @@ impl Existing {
         self.groups.iter().find(|group| group.members.contains(name))
     }
 
-    /// The sources that are missing, and those that lack the policy of their originals, as after a failback.
+    /// Returns documents for the sources that are missing, and for those that lack the policy of their originals, as
+    /// after a failback.
     fn new_sources(&self, moved: &[Moved]) -> Result<Vec<Document>> {
         let mut documents = Vec::new();
         for data in moved {
@@ -209,7 +210,7 @@ impl Existing {
         Ok(documents)
     }
 
-    /// The same for the groups of the originals.
+    /// Returns documents for the groups that are missing or that lack the members or policy of their originals.
     fn new_groups(&self, moved: &[Moved], name: Option<&Name>) -> Result<Vec<Document>> {
         let mut groups = Vec::<GroupDocument>::new();
         for original in &self.groups {
@@ -257,7 +258,8 @@ impl Existing {
             .collect())
     }
 
-    /// The originals that were moved completely, without their policies. A group keeps its policy if it has a member that was not moved.
+    /// Returns documents that remove the policy from originals that were moved completely. A group keeps its policy if
+    /// it has a member that was not moved.
     fn retired(&self, moved: &[Moved]) -> Result<Vec<Document>> {
         let complete = moved.iter().filter(|data| !data.is_partial);
         let originals = complete.filter_map(|data| data.original.as_ref());
@@ -312,11 +314,11 @@ async fn back_up(cluster: &Cluster, current: &Existing, moved: &[Moved]) -> Resu
             Some(group) if !groups.insert(&group.name) => continue,
             Some(group) => group::back_up(cluster, &group.name, true, Format::Table).await,
             None => {
-                let wanted = backup::Wanted {
+                let target = backup::Wanted {
                     source: data.source.clone(),
                     agent: Some(data.agent.clone()),
                 };
-                backup::run(cluster, &wanted, true, Format::Table).await
+                backup::run(cluster, &target, true, Format::Table).await
             }
         };
         if outcome

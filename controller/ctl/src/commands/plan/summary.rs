@@ -23,7 +23,7 @@ pub(super) fn print(report: &RunReport, format: Format) -> Result<()> {
     Ok(())
 }
 
-/// The result of a command that waited for this run.
+/// Converts the state of a run into the result of the command that waited for it.
 pub(super) fn outcome(report: &RunReport) -> Result<()> {
     let RunReport { id, plan, reason, .. } = report;
     match report.state {
@@ -58,7 +58,7 @@ fn is_rpo_unknown(report: &RunReport) -> bool {
         && steps.any(|step| step.phase == Phase::Main && matches!(step.kind, "restore" | "promote"))
 }
 
-/// Why the run stopped, without the step's error, which the table of steps shows.
+/// The reason why the run stopped, without the step's error, which the table of steps already shows.
 fn short_reason(report: &RunReport) -> &str {
     let mut steps = report.steps.iter().filter(|_| report.is_executed());
     let short = steps.find_map(|step| report.reason.strip_suffix(&step.message)?.strip_suffix(": "));

@@ -1,4 +1,4 @@
-//! What is wrong with a store that is read without a controller, in words.
+//! Reports the problems of a store that is read without a controller.
 
 use crate::{
     error::{Result, fault},
@@ -10,7 +10,7 @@ use holdfast_restore::{Cause, Gaps, Recovery, Refused, Snapshot};
 use holdfast_store::ObjectName;
 use std::collections::BTreeMap;
 
-/// Warnings of one kind that are printed.
+/// Maximum number of warnings of one kind that are printed.
 const WARNINGS_MAX: usize = 20;
 
 pub(in super::super) fn warn_refused(refused: &[Refused]) {
@@ -21,13 +21,13 @@ pub(in super::super) fn warn_refused(refused: &[Refused]) {
     );
 }
 
-/// Names what is missing, of one source or of all.
+/// Warns about missing snapshots and WAL, for the source `only` or for all sources.
 pub(super) fn warn_gaps(gaps: &Gaps, only: Option<&SourceRef>) {
-    let counts = |source: &SourceRef| only.is_none_or(|only| only == source);
+    let is_selected = |source: &SourceRef| only.is_none_or(|only| only == source);
     warn(
         gaps.missing
             .iter()
-            .filter(|(source, ..)| counts(source))
+            .filter(|(source, ..)| is_selected(source))
             .map(|(source, id, at)| {
                 format!(
                     "snapshot {id} of {source}, finished {}, is missing from this store",
@@ -38,7 +38,7 @@ pub(super) fn warn_gaps(gaps: &Gaps, only: Option<&SourceRef>) {
     warn(
         gaps.pages
             .iter()
-            .filter(|(source, _)| counts(source))
+            .filter(|(source, _)| is_selected(source))
             .map(|(source, count)| {
                 format!(
                     "archived WAL of {source} is missing from this store ({}): a recovery may stop early",
@@ -57,7 +57,8 @@ fn warn(mut lines: impl Iterator<Item = String>) {
     }
 }
 
-/// Fails if the service refuses a root that may hold WAL from after this snapshot. A recovery would silently stop before it.
+/// Fails if the service refuses to return a root that may hold WAL from after this snapshot. WAL replay would silently
+/// stop before it.
 pub(super) fn check_later_roots(recovery: &Recovery, snapshot: &Snapshot) -> Result<()> {
     let clear = &snapshot.root().clear;
     let own = ObjectName::root(&clear.vault, &clear.snapshot);
@@ -73,7 +74,7 @@ pub(super) fn check_later_roots(recovery: &Recovery, snapshot: &Snapshot) -> Res
     }
 }
 
-/// Adds what helps to the error about a snapshot that cannot be opened.
+/// Adds a hint to the error for a snapshot that cannot be opened.
 pub(super) fn explain(recovery: &Recovery, id: SnapshotId, error: Fault) -> Fault {
     let refused = recovery
         .refused()
@@ -93,7 +94,7 @@ pub(super) fn explain(recovery: &Recovery, id: SnapshotId, error: Fault) -> Faul
     }
 }
 
-/// Names what is missing; an error unless all is there and can be used.
+/// Warns about missing objects, and fails unless the store is complete and every object is usable.
 pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> {
     warn_refused(&gaps.unreadable);
     warn_gaps(gaps, None);
@@ -126,7 +127,7 @@ pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> 
             ),
         ),
         (!gaps.pages.is_empty(), "archived WAL".into()),
-        // One that cannot be read or opened is not missing.
+        // A catalog backup that exists but cannot be read or decrypted does not count as missing.
         (
             gaps.lacks_catalog && first >= Cause::Incomplete,
             "a copy of the catalog, so missing snapshots cannot be detected".into(),
@@ -134,7 +135,7 @@ pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> 
     ];
     let lacks: Vec<String> = lacks
         .into_iter()
-        .filter_map(|(lacks, what)| lacks.then_some(what))
+        .filter_map(|(lacks, description)| lacks.then_some(description))
         .collect();
     if !lacks.is_empty() {
         parts.push(format!("the store is incomplete: it lacks {}", lacks.join(", ")));

@@ -1,4 +1,4 @@
-//! `recover --locked`: finds the genuine version of each object in a bucket that somebody else wrote to.
+//! `recover --locked`: finds the genuine version of each object in a bucket that a third party has written to.
 
 use crate::error::{Result, lift};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -16,7 +16,7 @@ use holdfast_restore::Recovery;
 use holdfast_store::{Area, BucketStore, ObjectKind, ObjectName};
 use std::sync::Arc;
 
-/// Objects that are downloaded at a time.
+/// Number of concurrent downloads.
 const TRANSFERS: usize = 8;
 
 /// Selects the authentic version of each object that has several.
@@ -25,7 +25,7 @@ pub(super) async fn choose_versions(bucket: &Arc<BucketStore>, kit: &RecoveryKit
     let (roots, others): (Vec<_>, Vec<_>) =
         ambiguous.into_iter().partition(|name| name.area() == Area::Roots);
     choose(bucket, others, kit, None).await?;
-    // Roots are judged by the keys that were chosen above.
+    // Roots come last, because they are verified with the keys that were chosen above.
     if !roots.is_empty() {
         let recovery = Recovery::open_keys(bucket.clone(), kit).await.map_err(lift)?;
         choose(bucket, roots, kit, Some(&recovery)).await?;
@@ -33,7 +33,8 @@ pub(super) async fn choose_versions(bucket: &Arc<BucketStore>, kit: &RecoveryKit
     Ok(())
 }
 
-/// An object without a genuine version stays as it is: recovery names it as damaged.
+/// Chooses the genuine version of each named object. An object without one keeps its current choice, and the restore
+/// reports it as damaged.
 async fn choose(
     bucket: &BucketStore,
     names: Vec<ObjectName>,
@@ -41,11 +42,11 @@ async fn choose(
     recovery: Option<&Recovery>,
 ) -> Result<()> {
     let choices = stream::iter(names).map(|name| async move {
-        let judge = |bytes: &[u8]| {
+        let accepts = |bytes: &[u8]| {
             name.kind()
                 .is_some_and(|kind| is_genuine(kind, bytes, kit, recovery))
         };
-        bucket.choose(&name, longest(&name), judge).await.map(drop)
+        bucket.choose(&name, longest(&name), accepts).await.map(drop)
     });
     choices
         .buffer_unordered(TRANSFERS)
@@ -54,7 +55,7 @@ async fn choose(
         .map_err(lift)
 }
 
-/// Most bytes of an object of that name.
+/// The maximum size of an object with this name, in bytes.
 pub(super) fn longest(name: &ObjectName) -> usize {
     match name.area() {
         Area::Catalog => catalog_copy::COPY_MAX,

@@ -1,5 +1,6 @@
-//! `recover --rebuild`: founds a controller whose primary store is filled from a store that survived. That one is only read, and keeps
-//! an id of its own, so that it can hold the new cluster's copies.
+//! `recover --rebuild`: creates a controller whose primary store is filled from a surviving store.
+//!
+//! The surviving store is only read and keeps its own ID, so that it can become a secondary store of the new cluster.
 
 use super::{
     findings,
@@ -22,13 +23,13 @@ use std::{
 };
 use tokio::task::JoinSet;
 
-/// Most objects that are copied at a time.
+/// Maximum number of objects that are copied concurrently.
 const TRANSFERS: usize = 64;
-/// No further object is started while this many bytes are being copied.
+/// No new copy starts while this many bytes are in flight.
 const BYTES_IN_FLIGHT: u64 = 128 << 20;
-/// Newest copies of the catalog that are taken along; a locked bucket keeps all of the last weeks.
+/// Number of newest catalog backups that are copied. A locked bucket retains all of those from recent weeks.
 const CATALOG_COPIES: usize = 32;
-/// Progress is told after so many bytes.
+/// Progress is printed each time this many bytes have been copied.
 const PROGRESS_BYTES: u64 = 1 << 30;
 
 pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
@@ -41,7 +42,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
         ));
     };
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let founding = InitArgs {
+    let init_args = InitArgs {
         name: kit.cluster_name.clone(),
         address: with_port(address).map_err(lift)?,
         recovery_kit: new_kit.clone(),
@@ -69,7 +70,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
         quoted(&path),
         quoted(&args.kit)
     );
-    init::found(config_dir, &founding, &takeover)?;
+    init::found(config_dir, &init_args, &takeover)?;
     match unreadable {
         0 => Ok(()),
         count => Err(fault(
@@ -80,17 +81,19 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
     }
 }
 
-/// A new store, or the one of an earlier attempt: its id follows from that of its origin.
+/// Creates the primary store, or reopens the one from an earlier attempt. Its ID is derived from that of the surviving
+/// store.
 fn primary_store(path: &Path, origin: StoreId) -> Result<DirStore> {
     let id = StoreId(u128::from_be_bytes(origin.0).wrapping_add(1).to_be_bytes());
     match DirStore::open_read_only(path) {
-        Ok(there) if there.id() == id => DirStore::open(path),
+        Ok(existing) if existing.id() == id => DirStore::open(path),
         _ => DirStore::create(path, id),
     }
     .map_err(lift)
 }
 
-/// Copies what is not there yet, damaged objects too: most of such a pack is good. Returns how many could not be read whole.
+/// Copies the objects that `to` lacks, including damaged ones, because most of a damaged pack is still usable. Returns
+/// the number of damaged or unreadable objects.
 async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     let mut missing = Vec::new();
     // Roots are listed before their packs, and copied after them.
@@ -117,12 +120,12 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     let total = missing
         .iter()
         .fold(0_u64, |sum, listed| sum.saturating_add(listed.len));
-    let (free, place) = (to.space().await.map_err(lift)?.free, to.path().display());
+    let (free, destination) = (to.space().await.map_err(lift)?.free, to.path().display());
     if total > free {
         return Err(fault(
             ErrorKind::NoSpace,
             format!(
-                "{} must be copied, but {place} has only {} free",
+                "{} must be copied, but {destination} has only {} free",
                 bytes(total),
                 bytes(free)
             ),
@@ -130,7 +133,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
         .with_hint("mount a larger disk there"));
     }
     message!(
-        "Copying {} to {place}. If interrupted, run the same command to resume.",
+        "Copying {} to {destination}. If interrupted, run the same command to resume.",
         bytes(total)
     );
     let (mut tasks, mut in_flight, mut done, mut unreadable) = (JoinSet::new(), 0, 0, 0);
@@ -157,7 +160,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     }
 }
 
-/// Returns false if this object is damaged or unreadable.
+/// Copies one object. Returns `false` if it is damaged or unreadable.
 async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Result<bool> {
     let body = match from.get(&listed.name, longest(&listed.name)).await {
         Ok(body) => body,
@@ -173,7 +176,7 @@ async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Resu
     };
     if let Some(id) = damaged {
         message!("warning: {} is damaged", listed.name);
-        // Recorded first, because a resumed rebuild skips the packs that are already stored.
+        // Record the pack before storing it, because a resumed rebuild skips the packs that are already stored.
         record_suspect_pack(to.path(), id).map_err(lift)?;
     }
     let mut upload = to.begin_upload().await.map_err(lift)?;
@@ -182,7 +185,7 @@ async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Resu
     Ok(damaged.is_none())
 }
 
-/// As one word of a shell.
+/// Quotes a path as a single shell word.
 pub(in crate::commands) fn quoted(path: &Path) -> String {
     let text = path.display().to_string();
     if text

@@ -1,4 +1,4 @@
-//! Restores by the restorer of the snapshot's source kind, on this machine or through an agent.
+//! Restores a snapshot with the restorer for its source kind, on this machine or through an agent.
 
 use super::{
     command,
@@ -87,7 +87,7 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// Adds the commands that follow a Redis snapshot.
+    /// Adds the commands to replay after a Redis snapshot.
     pub(in super::super) fn replaying(self, replay: Option<RedisReplay>) -> Self {
         Self { replay, ..self }
     }
@@ -332,12 +332,12 @@ impl KindRestore<'_> {
             ..v1::RunRestoreRequest::default()
         };
         Origin::of(self.snapshot, agent.to_string()).print(format);
-        let answer = retry(|| {
+        let response = retry(|| {
             let (mut control, request) = (cluster.control(), request.clone());
             async move { control.run_restore(request).await }
         })
         .await?
         .into_inner();
-        job::finish(job::follow(cluster, job_id(&answer.job)?).await?, format)
+        job::finish(job::follow(cluster, job_id(&response.job)?).await?, format)
     }
 }

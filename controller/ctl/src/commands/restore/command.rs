@@ -6,7 +6,7 @@ use crate::{
 };
 use holdfast_restore::command::{CommandLine, CommandRestorer, Invocation};
 
-/// The restorer for this machine. An agent uses its own, with a command from `agent.toml`.
+/// Returns the restorer for this machine. An agent uses its own, with a command from `agent.toml`.
 pub(super) fn restorer(args: &RedisArgs, is_on_agent: bool) -> Result<CommandRestorer> {
     if args.keys.is_some() || args.database.is_some() || args.replace {
         return Err(invalid(
@@ -16,7 +16,8 @@ pub(super) fn restorer(args: &RedisArgs, is_on_agent: bool) -> Result<CommandRes
     match (&args.into_command, is_on_agent) {
         (Some(script), false) => Ok(CommandRestorer::restoring(Invocation {
             label: "the command".into(),
-            line: CommandLine::script(script).map_err(|why| invalid(format!("--into-command: {why}")))?,
+            line: CommandLine::script(script)
+                .map_err(|reason| invalid(format!("--into-command: {reason}")))?,
             working_dir: None,
             timeout: None,
             isolation: None,

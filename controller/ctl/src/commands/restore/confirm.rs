@@ -1,4 +1,5 @@
-//! Before the first write: which snapshot goes to which host, the plan, and at a terminal the question whether that is meant.
+//! Shows the snapshot, the target host and the restore plan before anything is written, and asks for confirmation at a
+//! terminal.
 
 use crate::{
     cli::FilesArgs,
@@ -14,18 +15,18 @@ use serde::Serialize;
 use std::io::{IsTerminal as _, stderr, stdin, stdout};
 use tokio::sync::{mpsc, oneshot};
 
-/// Paths of each kind that a plan names, unless `-o wide` asks for all that it lists.
+/// Number of paths that are shown per section of a restore plan. `-o wide` shows all that the plan lists.
 const NAMED: usize = 10;
 
-/// What is restored, and on which host.
+/// The snapshot that is restored, and the host that it is restored to.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Origin {
     source: String,
     snapshot: String,
     snapshot_finished_at: String,
-    /// Where the snapshot was made.
+    /// The host on which the snapshot was taken.
     snapshot_host: String,
-    /// Where it goes.
+    /// The target host.
     host: String,
     #[serde(skip)]
     agent: String,
@@ -63,7 +64,7 @@ pub(crate) fn this_host() -> String {
     shown(rustix::system::uname().nodename().to_bytes())
 }
 
-/// A line for people; it stays out of what programs read.
+/// Prints a human-readable line, keeping it out of machine-readable output.
 pub(super) fn print_line(line: &str, format: Format) {
     match format {
         Format::Table | Format::Wide => output::report(&format!("{line}\n")),
@@ -72,7 +73,7 @@ pub(super) fn print_line(line: &str, format: Format) {
     }
 }
 
-/// Brings the plan from the restore's thread, which waits for the answer.
+/// Creates a channel that passes the restore plan from the restore's thread, which blocks until it is answered.
 pub(super) fn channel() -> (OnPlan, mpsc::Receiver<(Plan, oneshot::Sender<bool>)>) {
     let (sender, receiver) = mpsc::channel(1);
     let on_plan = OnPlan::new(move |plan| {
@@ -82,14 +83,14 @@ pub(super) fn channel() -> (OnPlan, mpsc::Receiver<(Plan, oneshot::Sender<bool>)
     (on_plan, receiver)
 }
 
-/// Prints the plan, and says whether to go on. Only a person is asked.
-pub(super) async fn approve(plan: &Plan, origin: &Origin, asked: &FilesArgs, format: Format) -> bool {
-    let named = if format == Format::Wide {
+/// Prints the restore plan and returns whether to proceed. Prompts only in an interactive session.
+pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, format: Format) -> bool {
+    let shown_paths = if format == Format::Wide {
         LISTED_PROBLEMS_MAX
     } else {
         NAMED
     };
-    for (head, paths) in plan.sections(named, named) {
+    for (head, paths) in plan.sections(shown_paths, shown_paths) {
         print_line(&format!("  {head}"), format);
         paths
             .iter()
@@ -108,16 +109,16 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, asked: &FilesArgs, for
              --agent {agent} to restore them to their original host"
         );
     }
-    let is_person = matches!(format, Format::Table | Format::Wide)
+    let is_interactive = matches!(format, Format::Table | Format::Wide)
         && stdin().is_terminal()
         && stdout().is_terminal()
         && stderr().is_terminal();
-    if asked.dry_run || asked.yes || !is_person || !(is_foreign || plan.is_risky()) {
+    if args.dry_run || args.yes || !is_interactive || !(is_foreign || plan.is_risky()) {
         return true;
     }
     output::report("Continue? [y/N] ");
     let (answer, answered) = oneshot::channel();
-    // Not one of the runtime's, which would be waited for after Ctrl-C.
+    // Use a plain thread, because the runtime would wait for its own blocking threads after Ctrl-C.
     std::thread::spawn(move || {
         let mut line = String::new();
         let _ = answer.send(

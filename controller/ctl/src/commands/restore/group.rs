@@ -29,7 +29,7 @@ struct RestoredMember {
     snapshot: SnapshotId,
     target: String,
     error: Option<String>,
-    /// What a restore of this snapshot alone reports.
+    /// The report that restoring this snapshot on its own would print.
     report: Option<serde_json::Value>,
 }
 
@@ -124,11 +124,11 @@ fn select<'r>(
             number.is_none_or(|number| run.number == number) && at.is_none_or(|at| run.finished_millis <= at)
         })
     };
-    let passed_over = candidates().take_while(|run| !run.is_restorable()).find(|run| {
+    let skipped = candidates().take_while(|run| !run.is_restorable()).find(|run| {
         number.is_some() || (run.state != "running" && (at.is_none() || run.finished_millis > 0))
     });
     let Some(run) = candidates().find(|run| run.is_restorable()) else {
-        let wanted = match (number, at) {
+        let problem = match (number, at) {
             (Some(number), _) => format!("group {name} has no good run {number}"),
             (None, Some(at)) => format!(
                 "group {name} has no good run that had finished by {}",
@@ -136,14 +136,14 @@ fn select<'r>(
             ),
             (None, None) => format!("group {name} has no good run"),
         };
-        let reason = passed_over.map(|run| format!("; {}", escape(&run.summary())));
+        let reason = skipped.map(|run| format!("; {}", escape(&run.summary())));
         return Err(fault(
             ErrorKind::NotFound,
-            wanted + reason.as_deref().unwrap_or_default(),
+            problem + reason.as_deref().unwrap_or_default(),
         )
         .with_hint(format!("holdfastctl get group-runs {name}")));
     };
-    if let Some(newer) = passed_over {
+    if let Some(newer) = skipped {
         message!("warning: skipping newer {}", escape(&newer.summary()));
     }
     if run.reason.is_some() {
@@ -152,8 +152,8 @@ fn select<'r>(
     Ok(run)
 }
 
-/// Opens every snapshot before anything is written. This also checks their origin, which the restore of a snapshot ID
-/// would skip, although here the controller chose the IDs.
+/// Opens every snapshot before anything is written. This also verifies their origin. A restore by snapshot ID would
+/// skip that check, but here the controller chose the IDs and not the user.
 async fn check_snapshots(
     cluster: &Cluster,
     run: &GroupRunRow,

@@ -1,4 +1,4 @@
-//! `restore --agent`: onto an agent's host, by its agent. No key leaves this machine.
+//! `restore --agent`: has an agent restore a snapshot on its own host. No key leaves this machine.
 
 use super::{owners, postgres_report};
 use crate::{
@@ -20,20 +20,20 @@ pub(super) async fn run(
     args: &RestoreArgs,
 ) -> Result<()> {
     let format = args.output.output;
-    let ended = job::follow(cluster, restore.submit(cluster).await?).await?;
+    let finished = job::follow(cluster, restore.submit(cluster).await?).await?;
     if plan.is_postgres {
-        return finish(ended, format);
+        return finish(finished, format);
     }
-    let done = ended.state == "succeeded";
-    for finding in ended.findings.iter().filter(|finding| finding.what == "plan") {
+    let has_succeeded = finished.state == "succeeded";
+    for finding in finished.findings.iter().filter(|finding| finding.what == "plan") {
         super::confirm::print_line(
             &format!("  {}", holdfast_restore::shown(finding.why.as_bytes())),
             format,
         );
     }
-    crate::report::lines(&notes(&ended));
-    job::finish(ended, format)?;
-    if done {
+    crate::report::lines(&notes(&finished));
+    job::finish(finished, format)?;
+    if has_succeeded {
         message!(
             "{} {}@{} to {} on {}",
             if args.files.dry_run {
@@ -50,7 +50,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Shows what became of a PostgreSQL cluster, and turns that into the command's outcome: the one that a restore to this machine has.
+/// Prints the result of a PostgreSQL restore job, and returns the same outcome that a local restore would have.
 pub(in super::super) fn finish(job: JobRow, format: Format) -> Result<()> {
     job::show(&job, format)?;
     let (Some(cluster), stats) = (&job.postgres, &job.stats) else {
@@ -80,8 +80,8 @@ pub(super) fn describe_cluster(
         postgres_report::tell_kept(cluster, lines);
         return job::outcome(job);
     }
-    if let (Some(why), 1..) = (&job.error, job.stats.unreadable) {
-        lines.push(format!("FAILED {why}"));
+    if let (Some(error), 1..) = (&job.error, job.stats.unreadable) {
+        lines.push(format!("FAILED {error}"));
     }
     lines.extend(notes(job));
     let outcome = postgres_report::describe(cluster, job.stats.unreadable, false, lines);
@@ -99,7 +99,7 @@ pub(super) fn describe_cluster(
     outcome
 }
 
-/// Notes on what was restored differently from the snapshot.
+/// Returns notes on the differences between the restored files and the snapshot.
 pub(super) fn notes(job: &JobRow) -> Vec<String> {
     let (owners, others): (Vec<_>, Vec<_>) = job.findings.iter().partition(|finding| finding.what == "owner");
     let mut lines = owners::notes(&owners.iter().map(|finding| &finding.why).collect::<Vec<_>>());
@@ -154,7 +154,7 @@ mod tests {
             ("partial", "partial", 0, report(true, 4), 3),
             ("partial", "partial", 2, report(false, 0), 3),
             ("succeeded", "", 0, report(false, 0), 1),
-            // Restored, and the server did not come up.
+            // The restore succeeded, but the server did not start.
             ("failed", "unavailable", 0, report(true, 0), 1),
             ("failed", "denied", 0, None, 12),
             ("failed", "conflict", 0, None, 11),

@@ -1,20 +1,20 @@
-//! What is said of owners whom the host that was restored to does not know as the snapshot does.
+//! Reports file owners whose accounts on the target host differ from those recorded in the snapshot.
 
 use crate::output::count_of;
 use holdfast_restore::{OwnerInDoubt, shown};
 use serde::Serialize;
 
-/// Owners that are told one by one; JSON has all of them.
+/// Maximum number of owners listed in text output. JSON lists all of them.
 const SHOWN: usize = 10;
 
-/// One of them, in its stable JSON form.
+/// A mismatched user or group, in its stable JSON form.
 #[derive(Debug, Serialize)]
 pub(super) struct OwnerRow {
     kind: &'static str,
     id: u32,
-    /// In the snapshot.
+    /// The owner's name in the snapshot.
     name: Option<String>,
-    /// Whose number it is here.
+    /// The name that has this ID on the target host.
     here: Option<String>,
     entries: u64,
 }
@@ -32,7 +32,7 @@ impl From<&OwnerInDoubt> for OwnerRow {
     }
 }
 
-/// Notes that name them, with advice.
+/// Returns one note for each mismatched owner, followed by advice.
 pub(super) fn notes<T: ToString>(owners: &[T]) -> Vec<String> {
     let mut lines = Vec::new();
     if owners.is_empty() {

@@ -20,12 +20,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Between two lines about a server that replays.
+/// Interval between progress messages while the server replays WAL.
 const TELL_INTERVAL: Duration = Duration::from_secs(5);
-/// The same while it does not move: it may wait for somebody.
+/// The interval while replay does not advance, because the server may be waiting for an operator.
 const STILL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A note about a restored cluster, with its advice.
+/// Formats a note about a restored cluster, with its advice.
 pub(super) fn note_text(note: &Note) -> String {
     format!(
         "note: {}\n  next: {}",
@@ -34,24 +34,24 @@ pub(super) fn note_text(note: &Note) -> String {
     )
 }
 
-/// Starts the server on what was restored, if that is whole, and follows it until it has recovered or `stop` is set.
+/// If the restore is complete, starts the server and waits until it has recovered or `stop` is set.
 pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Arc<AtomicBool>) -> Result<()> {
     if !cluster.complete {
         return Ok(());
     }
     let dir = start.dir.clone();
     let stopping = Arc::clone(&stop);
-    let mut told = (Instant::now(), None);
+    let mut last_report = (Instant::now(), None);
     let starting = tokio::task::spawn_blocking(move || {
         postgres::start(&start, |lsn| {
-            let interval = if told.1 == Some(lsn) {
+            let interval = if last_report.1 == Some(lsn) {
                 STILL_INTERVAL
             } else {
                 TELL_INTERVAL
             };
-            if told.0.elapsed() >= interval {
+            if last_report.0.elapsed() >= interval {
                 message!("the server has replayed WAL at least up to {lsn}");
-                told = (Instant::now(), Some(lsn));
+                last_report = (Instant::now(), Some(lsn));
             }
             !stopping.load(Ordering::Relaxed)
         })
@@ -66,7 +66,7 @@ pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Ar
     };
     let started = started.map_err(|error| fault(ErrorKind::Internal, error.to_string()))?;
     let started = started.map_err(|error| match error {
-        // Not the hint of a restore that was interrupted: this one is whole, and the server may go on.
+        // Replace the usual hint for an interrupted restore: this restore is complete, and the server keeps running.
         RestoreError::Interrupted => fault(
             ErrorKind::Interrupted,
             "stopped waiting; the server continues to run",
@@ -76,7 +76,7 @@ pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Ar
             dir.display()
         )),
         error => {
-            // Whoever typed this is on the server's host, and may read its log.
+            // The user is on the server's host, and may therefore read its log.
             if let RestoreError::Postgres(PostgresError::NotRecovered { said, .. }) = &error {
                 message!("the server's last log lines:\n{said}");
             }

@@ -1,4 +1,4 @@
-//! What is said of a restored PostgreSQL cluster, and the exit code of it; the same whoever restored it.
+//! Describes a restored PostgreSQL cluster and determines the exit code, for local and agent restores alike.
 
 use crate::{
     error::{Result, fault},
@@ -8,7 +8,7 @@ use crate::{
 use holdfast_core::ErrorKind;
 use holdfast_restore::shown;
 
-/// Damaged blocks that are printed one by one; JSON has all that are listed.
+/// Maximum number of damaged blocks in text output. JSON has every block that the report lists.
 const DAMAGED_SHOWN: usize = 100;
 
 /// Prints the description on standard error and returns the outcome.
@@ -19,7 +19,7 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
     outcome
 }
 
-/// Adds what an operator must know to `lines`, and returns the outcome.
+/// Appends the notes and warnings for the operator to `lines`, and returns the outcome.
 pub(super) fn describe(
     cluster: &ClusterReportRow,
     problems: u64,
@@ -31,19 +31,19 @@ pub(super) fn describe(
     for DamagedRow { file, block } in cluster.damaged.iter().take(DAMAGED_SHOWN) {
         lines.push(format!("DAMAGED {}: block {block}", printable(file)));
     }
-    let told = cluster.damaged.len().min(DAMAGED_SHOWN) as u64;
-    if cluster.damaged_count > told {
+    let printed = cluster.damaged.len().min(DAMAGED_SHOWN) as u64;
+    if cluster.damaged_count > printed {
         lines.push(format!(
             "DAMAGED and {}",
-            count_of(cluster.damaged_count - told, "more block")
+            count_of(cluster.damaged_count - printed, "more block")
         ));
     }
     if problems > 0 {
-        let what = format!(
+        let message = format!(
             "{} could not be restored, so global/pg_control was not written and the server cannot start",
             count_of(problems, "path")
         );
-        return Err(fault(ErrorKind::Partial, what)
+        return Err(fault(ErrorKind::Partial, message)
             .with_hint("fix the cause and repeat the command with --in-place, or choose another snapshot"));
     }
     if !dry_run && !cluster.complete {
@@ -67,7 +67,7 @@ pub(super) fn describe(
         log,
     }) = &cluster.server
     {
-        let how = match state.as_str() {
+        let server_state = match state.as_str() {
             "ready" => "accepts writes",
             "stopped" => "has stopped at its target",
             _ => {
@@ -75,12 +75,12 @@ pub(super) fn describe(
                  target (pg_is_wal_replay_paused() shows when the target is reached)"
             }
         };
-        let why = reason
+        let stop_reason = reason
             .as_ref()
             .map(|reason| format!(" ({})", printable(reason)))
             .unwrap_or_default();
         lines.push(format!(
-            "the server {how}: timeline {timeline}, recovered to {lsn}{why}; its output is in {log}"
+            "the server {server_state}: timeline {timeline}, recovered to {lsn}{stop_reason}; its output is in {log}"
         ));
     } else if let Some(recovery) = &cluster.recovery
         && cluster.complete
@@ -116,7 +116,7 @@ pub(super) fn describe(
     }
 }
 
-/// Says what is kept of the cluster that was replaced, however the restore ended.
+/// Reports the WAL that was preserved from the replaced cluster. This applies whether or not the restore succeeded.
 pub(super) fn tell_kept(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
     if let Some(path) = &cluster.wal_aside {
         lines.push(format!(
@@ -128,20 +128,20 @@ pub(super) fn tell_kept(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
     }
 }
 
-/// Says what the archive lacks of the cluster that was replaced.
-fn tell_wal(recovery: &RecoveryRow, aside: Option<&str>, lines: &mut Vec<String>) {
-    let place = aside.unwrap_or("its preserved pg_wal");
+/// Reports WAL of the replaced cluster that is missing from the archive.
+fn tell_wal(recovery: &RecoveryRow, preserved_dir: Option<&str>, lines: &mut Vec<String>) {
+    let location = preserved_dir.unwrap_or("its preserved pg_wal");
     if !recovery.taken_over.is_empty() {
         lines.push(format!(
             "note: using unarchived WAL from the replaced cluster: {}; until the recovered cluster is backed up, \
-             this WAL exists only here and in {place}, or in a directory preserved by an earlier restore",
+             this WAL exists only here and in {location}, or in a directory preserved by an earlier restore",
             recovery.taken_over.join(", ")
         ));
     }
     if !recovery.left_aside.is_empty() {
         lines.push(format!(
             "warning: the replaced cluster has unarchived WAL that this recovery does not use: {}; it exists \
-             only in {place}",
+             only in {location}",
             recovery.left_aside.join(", ")
         ));
     }

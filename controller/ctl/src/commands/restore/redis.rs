@@ -9,7 +9,7 @@ use holdfast_redis::InstanceConfig;
 use holdfast_restore::redis::{KeySelection, Options, RedisRestorer, installed_programs};
 use std::path::PathBuf;
 
-/// The restorer for this machine.
+/// Builds the restorer for a restore on this machine.
 pub(super) fn restorer(
     args: &RedisArgs,
     target: &TargetArgs,

@@ -1,4 +1,4 @@
-//! What a restore to this machine did, for people and for programs.
+//! Prints the result of a restore to this machine, as text, JSON or YAML.
 
 use super::{confirm::Origin, owners, postgres_report};
 use crate::{
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use std::{path::Path, sync::Arc};
 
-/// What was restored, in its stable JSON form.
+/// The result of a restore, in its stable JSON form.
 #[derive(Debug, Serialize)]
 struct Restored {
     dry_run: bool,
@@ -46,23 +46,24 @@ struct Restored {
 #[derive(Debug, Serialize)]
 struct Failed {
     path: String,
-    /// The path's bytes where `path` is not exactly them.
+    /// The path's bytes in hexadecimal, if `path` does not represent them exactly.
     #[serde(skip_serializing_if = "Option::is_none")]
     path_hex: Option<String>,
     kind: ErrorKind,
     reason: String,
-    /// What helps.
+    /// A suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
 }
 
-/// What `--delete` removes, told line by line, or kept for the one value that JSON and YAML are.
+/// Reports the paths that `--delete` removes. Text output prints each path immediately. For JSON and YAML, which are
+/// printed as one value, the paths are collected here.
 #[derive(Default)]
 pub(super) struct Removals(Arc<Mutex<Vec<String>>>);
 
 impl Removals {
     pub(super) fn listener(&self, format: Format) -> OnRemoval {
-        let kept = Arc::clone(&self.0);
+        let collected = Arc::clone(&self.0);
         OnRemoval::new(move |path, is_dir| {
             let mut text = shown(path);
             if is_dir {
@@ -70,7 +71,7 @@ impl Removals {
             }
             match format {
                 Format::Table | Format::Wide | Format::Name => output::report(&format!("delete {text}\n")),
-                Format::Json | Format::Yaml => kept.lock().push(text),
+                Format::Json | Format::Yaml => collected.lock().push(text),
             }
         })
     }
@@ -80,7 +81,7 @@ impl Removals {
     }
 }
 
-/// What a restore wrote, for its summary line.
+/// Formats the counts for the summary line of a restore.
 pub(super) fn summary(files: u64, size: u64, dirs: u64, symlinks: u64, others: u64) -> String {
     format!(
         "{} ({}), {}, {}, {}",
@@ -92,6 +93,7 @@ pub(super) fn summary(files: u64, size: u64, dirs: u64, symlinks: u64, others: u
     )
 }
 
+/// Prints the report and its notes, and returns the command's outcome.
 pub(super) fn finish(
     report: RestoreReport,
     origin: Origin,
@@ -194,7 +196,7 @@ pub(super) fn finish(
     outcome
 }
 
-/// Notes on what was restored differently from the snapshot.
+/// Returns notes on how the restored files differ from the snapshot.
 pub(super) fn notes(report: &RestoreReport) -> Vec<String> {
     let mut lines = Vec::new();
     if report.mounts_kept > 0 {
@@ -236,7 +238,7 @@ pub(super) fn notes(report: &RestoreReport) -> Vec<String> {
     lines
 }
 
-/// `Partial` if any path could not be restored.
+/// Returns a `Partial` error if any path could not be restored.
 pub(super) fn outcome(problems: &Problems) -> Result<()> {
     match problems.count {
         0 => Ok(()),

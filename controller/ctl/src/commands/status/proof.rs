@@ -1,4 +1,4 @@
-//! What `status` and the console say about test restores, the number of disks, and the severity of alerts.
+//! The parts of `status` and the console that describe test restores, single-disk copies and alert severities.
 
 use super::Status;
 use crate::output::count_of;
@@ -13,7 +13,8 @@ pub(super) struct Alert {
 }
 
 impl Alert {
-    /// Older controllers send no severities, but the `broken` first warnings are the critical ones.
+    /// Pairs each warning with its severity. Older controllers send no severities; the first `broken` warnings are then
+    /// critical.
     pub(super) fn all(warnings: &[String], severities: &[String], broken: u64) -> Vec<Self> {
         let alert = |(index, text): (usize, &String)| Self {
             severity: match severities.get(index) {
@@ -35,7 +36,8 @@ impl Alert {
 }
 
 impl Status {
-    /// What the word "protected" alone would hide, as the end of a sentence.
+    /// Returns the clause that qualifies "protected" in the headline: whether sources are tested, and whether their
+    /// only copy is on one disk.
     pub(crate) fn qualification(&self) -> String {
         let (tested, untested) = (self.sources_tested, self.sources_untested);
         let mut caveats = Vec::new();

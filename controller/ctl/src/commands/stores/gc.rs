@@ -1,4 +1,4 @@
-//! `gc`.
+//! `gc`: runs garbage collection and reports the space that it freed.
 
 use crate::{
     cli::{OutputArgs, stores::GcArgs},
@@ -49,7 +49,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &GcArgs) -> Result<()> {
         snapshots_too_new,
         too_new_until,
     } = cluster.control().gc(request).await?.into_inner();
-    let freed = Freed {
+    let report = Freed {
         dry_run,
         snapshots_forgotten,
         packs_kept,
@@ -62,19 +62,19 @@ pub(crate) async fn run(cluster: &Cluster, args: &GcArgs) -> Result<()> {
         snapshots_too_new,
         too_new_until: time(too_new_until),
     };
-    output::report_as(&freed, format, || text(&freed))
+    output::report_as(&report, format, || text(&report))
 }
 
-fn text(freed: &Freed) -> String {
-    let verb = if freed.dry_run { "would free" } else { "freed" };
-    let unknown = match freed.unknown_roots {
+fn text(report: &Freed) -> String {
+    let verb = if report.dry_run { "would free" } else { "freed" };
+    let unknown = match report.unknown_roots {
         0 => String::new(),
         count => format!(
             "{count} snapshots or WAL pages in the store are not in the catalog. They are retained, and `holdfastctl recover` can \
              restore them. To remove them, run: holdfastctl gc --discard-unknown\n"
         ),
     };
-    let too_new = match (freed.snapshots_too_new, &freed.too_new_until) {
+    let too_new = match (report.snapshots_too_new, &report.too_new_until) {
         (count @ 1.., Some(until)) => format!(
             "{count} snapshots deleted within the last day are retained; all can be removed after {until}\n"
         ),
@@ -83,12 +83,12 @@ fn text(freed: &Freed) -> String {
     format!(
         "{verb} {}: {} packs deleted, {} rewritten, {} kept; {} deleted snapshots removed; \
          {} chunks in use, {} unused\n{too_new}{unknown}",
-        bytes(freed.bytes_freed),
-        freed.packs_deleted,
-        freed.packs_rewritten,
-        freed.packs_kept,
-        freed.snapshots_forgotten,
-        freed.chunks_live,
-        freed.chunks_dead,
+        bytes(report.bytes_freed),
+        report.packs_deleted,
+        report.packs_rewritten,
+        report.packs_kept,
+        report.snapshots_forgotten,
+        report.chunks_live,
+        report.chunks_dead,
     )
 }

@@ -1,6 +1,7 @@
-//! `takeover`: a new controller gets the backups that an earlier one left in its store.
+//! `takeover`: imports the backups that an earlier controller left in its store into a new controller.
 //!
-//! The old kit and the vaults' keys stay here. The controller gets the keys sealed anew, and what the old one knew.
+//! The old recovery kit and the plaintext vault keys stay on this machine. The controller receives the re-encrypted
+//! keys and the old catalog's records.
 
 use crate::{
     cli::TakeoverArgs,
@@ -18,7 +19,7 @@ use holdfast_proto::v1;
 use holdfast_restore::{Cause, RecoveredVault, Recovery};
 use serde::Serialize;
 
-/// Bytes of the old catalog in one message, and roots.
+/// Maximum number of bytes of the old catalog in one message. `PART_ROOTS` is the limit for roots.
 const PART_BYTES: usize = limits::MESSAGE_MAX / 2;
 const PART_ROOTS: usize = PART_BYTES / limits::ROOT_MAX;
 
@@ -30,7 +31,7 @@ struct Report<'a> {
     agents_to_join: &'a [String],
     sources_to_apply: &'a [String],
     stores: &'a [String],
-    /// How many of `snapshots` and `journal_pages` were in the catalog before.
+    /// How many of `snapshots` and `journal_pages` were already in the catalog.
     known_snapshots: u64,
     known_journal_pages: u64,
 }
@@ -61,7 +62,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         store: bytes_of(store.as_bytes()),
         ..v1::TakeOverRequest::default()
     });
-    let taken = cluster
+    let imported = cluster
         .control()
         .take_over(tonic::codegen::tokio_stream::iter(parts))
         .await
@@ -74,7 +75,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
             fault
         })?
         .into_inner();
-    for reason in &taken.reasons {
+    for reason in &imported.reasons {
         message!("warning: {reason}");
     }
     for vault in recovery.vaults() {
@@ -89,29 +90,29 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
             );
         }
     }
-    if taken.deleted > 0 {
+    if imported.deleted > 0 {
         message!(
             "note: {} had been deleted; `holdfastctl get snapshots --include-deleted` lists them, and `snapshot undelete` works for 7 days",
-            count_of(taken.deleted, "snapshot")
+            count_of(imported.deleted, "snapshot")
         );
     }
     let report = Report {
-        snapshots: taken.snapshots,
-        journal_pages: taken.pages,
-        left: taken.left + skipped,
-        // Within one cluster their certificates are still good.
+        snapshots: imported.snapshots,
+        journal_pages: imported.pages,
+        left: imported.left + skipped,
+        // Within the same cluster, the agents' certificates remain valid.
         agents_to_join: if kit.cluster == cluster.context.cluster {
             &[]
         } else {
-            &taken.agents
+            &imported.agents
         },
-        sources_to_apply: &taken.bare_sources,
-        stores: &taken.stores,
-        known_snapshots: taken.known_snapshots,
-        known_journal_pages: taken.known_pages,
+        sources_to_apply: &imported.bare_sources,
+        stores: &imported.stores,
+        known_snapshots: imported.known_snapshots,
+        known_journal_pages: imported.known_pages,
     };
     output::report_as(&report, args.output.output, || report.text())?;
-    // What this cluster wrote is not for the old kit.
+    // The old kit cannot open objects that this cluster wrote, which is not a finding.
     let refused: Vec<_> = recovery
         .refused()
         .iter()
@@ -129,6 +130,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     }
 }
 
+/// Fails unless `id` is one of the controller's stores.
 async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
     let status = cluster.control().status(v1::StatusRequest {}).await?.into_inner();
     let mut ids =
@@ -141,7 +143,7 @@ async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
     ))
 }
 
-/// The messages for the controller, and how many roots are left out of them.
+/// Builds the request messages. Also returns the number of roots that were skipped.
 pub(crate) async fn parts(
     cluster: &Cluster,
     recovery: &Recovery,
@@ -172,16 +174,18 @@ pub(crate) async fn parts(
             skipped += roots.len() as u64;
             continue;
         }
-        let before = known
+        let existing_keys = known
             .iter()
             .find(|known| known.id == id)
             .and_then(|known| context.newest_keys(known));
-        let key_object = match before {
+        let key_object = match existing_keys {
             Some((.., object)) if holdfast_net::sealed::epoch(object) >= vault.keys.current_epoch() => {
                 object.to_vec()
             }
-            before => {
-                let number = vault.number.max(before.map_or(0, |(header, ..)| header.number));
+            existing_keys => {
+                let number = vault
+                    .number
+                    .max(existing_keys.map_or(0, |(header, ..)| header.number));
                 context.keep_keys(&vault.keys)?;
                 context.seal_keys(&vault.keys, &name, number.saturating_add(1))?
             }
@@ -205,7 +209,7 @@ pub(crate) async fn parts(
     Ok((parts, skipped))
 }
 
-/// A vault whose name is lost is called by its id.
+/// Returns the vault's name, or a name derived from its ID if the name is lost.
 fn name_of(vault: &RecoveredVault) -> Result<Name> {
     match &vault.name {
         Some(name) => Ok(name.clone()),

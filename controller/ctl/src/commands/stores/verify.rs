@@ -1,5 +1,5 @@
-//! `verify`: what the stores hold, checked by the controllers without keys, and what snapshots need, checked here
-//! with keys.
+//! `verify`: the controllers check the contents of the stores without keys, and this machine checks the data of
+//! snapshots and journals with keys.
 
 mod streams;
 pub(crate) mod test_restore;
@@ -26,14 +26,14 @@ use std::{
 /// Findings beyond this are counted but not listed.
 const FINDINGS_LISTED: usize = 10_000;
 
-/// What was found.
+/// The result of a verification.
 #[derive(Debug, Default, Serialize)]
 struct Report {
     findings: Vec<Finding>,
     findings_count: u64,
-    /// Put back from another store.
+    /// Number of objects that were repaired from another store.
     healed: u64,
-    /// What was checked of further stores.
+    /// Notes on the verification of secondary stores.
     copies: Vec<String>,
     packs: u64,
     pack_bytes: u64,
@@ -41,7 +41,7 @@ struct Report {
     snapshots: u64,
     /// Sources whose snapshots or journals were not checked, because this user has no keys for them.
     without_keys: BTreeSet<String>,
-    /// Pages of journals.
+    /// Number of journal pages checked.
     pages: u64,
     nodes: u64,
     chunks: u64,
@@ -72,7 +72,8 @@ impl Report {
         }
     }
 
-    /// What was found in one snapshot or page; `object` names a path of it, `snapshots` are those that need it.
+    /// Adds the result for one snapshot or journal page. `object` formats a path for a finding, and `snapshots` are the
+    /// affected snapshots.
     fn take(
         &mut self,
         found: VerifyReport,
@@ -150,7 +151,7 @@ pub(crate) async fn run(
 }
 
 fn text(report: &Report, read_data: bool) -> String {
-    let how = if read_data {
+    let depth = if read_data {
         "every byte read"
     } else {
         "structure only; --read-data reads every byte"
@@ -169,7 +170,7 @@ fn text(report: &Report, read_data: bool) -> String {
         ));
     }
     format!(
-        "{copies}{} ({}), {}, {}, {}: {}, {} ({}); {how}: {}\n",
+        "{copies}{} ({}), {}, {}, {}: {}, {} ({}); {depth}: {}\n",
         count_of(report.packs, "pack"),
         bytes(report.pack_bytes),
         count_of(report.objects, "other object"),
@@ -182,7 +183,7 @@ fn text(report: &Report, read_data: bool) -> String {
     )
 }
 
-/// The controllers check everything that their stores hold, without keys.
+/// Has the controllers check everything in their stores, which needs no keys.
 async fn stores(cluster: &Cluster, read_data: bool, format: Format, report: &mut Report) -> Result<()> {
     let request = v1::VerifyStoresRequest { read_data };
     let mut stream = cluster.control().verify_stores(request).await?.into_inner();
@@ -208,7 +209,7 @@ async fn stores(cluster: &Cluster, read_data: bool, format: Format, report: &mut
             None => {}
         }
     }
-    // A stream that just ends has not checked everything.
+    // A stream that ends without a summary means that the verification is incomplete.
     let v1::VerifySummary {
         packs,
         pack_bytes,
@@ -228,7 +229,8 @@ async fn stores(cluster: &Cluster, read_data: bool, format: Format, report: &mut
     Ok(())
 }
 
-/// We check what snapshots need, with keys; what snapshots of one vault share is read once.
+/// Verifies the data of the visible snapshots, using the vault keys. Data that snapshots of one vault share is read
+/// once.
 async fn snapshots(
     cluster: &Cluster,
     source: Option<&SourceRef>,
@@ -280,7 +282,7 @@ async fn snapshots(
     Ok(())
 }
 
-/// We check the archived WAL too: what a page lists must be there.
+/// Verifies the journals, such as archived WAL: everything that a page lists must be stored.
 async fn journals(
     cluster: &Cluster,
     source: Option<&SourceRef>,
@@ -374,7 +376,7 @@ fn lacks_keys(cluster: &Cluster, vault: VaultId) -> bool {
     cluster.context.is_user() && matches!(cluster.context.keys(vault), Ok(None))
 }
 
-/// What concerns this snapshot alone, so that the others are still to be checked.
+/// Whether the fault affects only the current snapshot or page, so that verification can continue with the others.
 fn is_damage(fault: &Fault) -> bool {
     matches!(
         fault.kind,

@@ -20,11 +20,11 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use std::io::{self, Write};
 use tokio::sync::{Semaphore, mpsc};
 
-/// Bytes that are passed to the connection at once.
+/// Number of bytes passed to the connection at once.
 const PIECE_LEN: usize = 256 * 1024;
-/// Pieces that wait for a slow browser.
+/// Maximum number of pieces queued for a slow browser.
 const PIECES_QUEUED: usize = 4;
-/// Each download holds a thread and a region of the file.
+/// Maximum number of concurrent downloads. Each holds a thread and a region of the file.
 const DOWNLOADS_MAX: usize = 8;
 static DOWNLOADS: Semaphore = Semaphore::const_new(DOWNLOADS_MAX);
 

@@ -15,7 +15,7 @@ use minijinja::{Value, context, value::Serde};
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use serde::Deserialize;
 
-/// Newest snapshots in a selector. The source's page links to older ones.
+/// Maximum number of snapshots in a selector. The source's page links to older ones.
 const CHOICES_MAX: u32 = 500;
 
 /// The query of a data page.
@@ -25,7 +25,7 @@ pub(in super::super) struct Location {
     pub(in super::super) source: String,
     /// Empty for the latest snapshot.
     pub(in super::super) snapshot: String,
-    /// As [`encode_path`] writes it.
+    /// Encoded by [`encode_path`].
     pub(in super::super) path: String,
     /// The text of a search.
     pub(super) name: String,

@@ -22,13 +22,13 @@ use holdfast_restore::{
 use minijinja::{Value, context};
 use tokio::sync::Semaphore;
 
-/// Snapshots that one page searches. Further pages search older ones.
+/// Number of snapshots that one page searches. Later pages search older ones.
 const SNAPSHOTS_PER_PAGE: usize = 200;
-/// Paths that one search shows.
+/// Maximum number of paths that one search shows.
 const RESULTS_MAX: usize = 500;
-/// Length of the search text in bytes.
+/// Maximum length of the search text in bytes.
 const NAME_MAX: usize = 1024;
-/// Searches that run at once. Further ones wait.
+/// Limits the number of concurrent searches. Additional searches wait.
 static SEARCHES: Semaphore = Semaphore::const_new(2);
 
 /// The matches in one page of a source's snapshots.

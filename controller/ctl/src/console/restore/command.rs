@@ -55,7 +55,7 @@ pub(super) fn equivalent(cluster: &Cluster, request: &RestoreRequest, plan: &Res
     command
 }
 
-/// What the commands for a source kind restore.
+/// The point in time that the suggested commands restore.
 #[derive(Clone, Copy)]
 pub(super) enum Point<'p> {
     Snapshot,
@@ -64,7 +64,7 @@ pub(super) enum Point<'p> {
     Time(&'p str),
 }
 
-/// The restores that a source kind has besides plain files. Words in capitals are placeholders.
+/// Returns the restore commands that a source kind offers besides plain files. Words in capitals are placeholders.
 pub(super) fn for_kind(cluster: &Cluster, kind: &str, row: &SnapshotRow, point: Point<'_>) -> Value {
     let variants: &[(&str, &str)] = match kind {
         holdfast_redis::KIND => &[

@@ -24,13 +24,13 @@ use holdfast_restore::{
 };
 use minijinja::{Value, context, value::Serde};
 
-/// Paths that the preview names for each kind of change.
+/// Maximum number of paths that the preview lists for each kind of change.
 const PATHS_NAMED: usize = 20;
 
 /// A restore that is ready to start.
 pub(super) struct Preview {
     pub(super) prepared: Prepared,
-    /// The changes to the target that a local restore of files showed.
+    /// The changes to the target that the dry run of a local file restore found.
     pub(super) changes: Option<Plan>,
     /// The template values.
     pub(super) view: Value,

@@ -14,9 +14,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Previews and restores that are remembered, apart from restores that still run in this process.
+/// Maximum number of previews and restores to remember, apart from restores that still run in this process.
 const RUNS_MAX: usize = 64;
-/// Previews that can be started. Each holds connections to the controller.
+/// Maximum number of previews that can still be started. Each holds connections to the controller.
 const PREVIEWS_MAX: usize = 8;
 /// After this time, a preview no longer describes the target and the archive well enough.
 const PREVIEW_LIFETIME: Duration = Duration::from_secs(30 * 60);

@@ -17,10 +17,10 @@ use std::{
 };
 
 const FORMAT: &str = "holdfast-audit-1";
-/// Longest line, in bytes: a record that fills a gRPC message, with every byte escaped.
+/// Maximum length of a line, in bytes: a record that fills a gRPC message, with every byte escaped.
 const LINE_MAX: u64 = 6 * holdfast_core::limits::MESSAGE_MAX as u64;
 
-/// States where the chain ends, so that truncation is detected.
+/// The first line of an export. It states where the chain ends, so that truncation is detected.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Header {
@@ -122,7 +122,7 @@ impl Export {
         self.header.cluster
     }
 
-    /// The next verified record; none at the end that the header announces.
+    /// Returns the next verified record, or `None` at the end that the header announces.
     pub(super) fn next_record(&mut self) -> Result<Option<Record>> {
         let line = read_line(&mut self.reader, &self.name)?;
         if line.is_empty() {
@@ -157,7 +157,8 @@ impl Export {
     }
 }
 
-/// Empty at the end of the file. A longer line than [`LINE_MAX`] is cut, and then fails to parse.
+/// Reads one line, which is empty at the end of the file. A line longer than [`LINE_MAX`] is truncated and then fails
+/// to parse.
 fn read_line(reader: &mut BufReader<File>, name: &str) -> Result<Vec<u8>> {
     let mut line = Vec::new();
     let read = reader.take(LINE_MAX).read_until(b'\n', &mut line);

@@ -10,9 +10,9 @@ use holdfast_core::ErrorKind;
 use holdfast_net::audit::{Head, Record};
 use holdfast_proto::v1;
 
-/// Most pages of up to 1,000 records.
+/// Maximum number of pages, each of up to 1,000 records.
 const PAGES_MAX: usize = 1_000_000;
-/// Longest page token.
+/// Maximum length of a page token.
 const TOKEN_MAX: usize = 64;
 
 pub(super) struct LiveLog<'a> {
@@ -67,10 +67,10 @@ async fn page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, String)> {
         after: after.to_owned(),
         limit: 0,
     };
-    let answer = retry(|| async { cluster.control().list_audit(request.clone()).await })
+    let response = retry(|| async { cluster.control().list_audit(request.clone()).await })
         .await?
         .into_inner();
-    let records = answer.records.into_iter().map(|wire| Record {
+    let records = response.records.into_iter().map(|wire| Record {
         // A hash of another length breaks the chain, which is reported.
         hash: wire.hash[..].try_into().unwrap_or_default(),
         sequence: wire.sequence,
@@ -80,5 +80,5 @@ async fn page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, String)> {
         object: wire.object,
         outcome: wire.outcome,
     });
-    Ok((records.collect(), answer.next))
+    Ok((records.collect(), response.next))
 }

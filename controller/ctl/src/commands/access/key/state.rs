@@ -4,12 +4,12 @@ use crate::{output::Row, rows::AgentRow};
 use holdfast_net::sealed::FIRST_EPOCH;
 use serde::Serialize;
 
-/// In order of urgency.
+/// The state of an agent's key, in order of increasing urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum State {
     Current,
-    /// The key waits for the agent to connect.
+    /// The agent will receive the key when it connects.
     Offline,
     /// The agent is connected, but has not confirmed the key.
     Unconfirmed,
@@ -24,7 +24,7 @@ pub(super) struct KeyRow {
     vault: String,
     vault_epoch: u32,
     agent: String,
-    /// None if the agent has not reported it.
+    /// `None` if the agent has not reported it.
     agent_epoch: Option<u32>,
     pub(super) state: State,
 }

@@ -1,5 +1,7 @@
-//! Which vault's keys a new host gets. What controllers say of vaults is held against what an admin signed, and what is known on
-//! this machine: a controller that was taken over could call the vault of a database that of a guest.
+//! Selects the vault whose keys a new agent receives.
+//!
+//! The vault that the controllers report is checked against the name that an administrator signed, and against this
+//! machine's records. Otherwise a compromised controller could present a database's vault as the vault of a guest.
 
 use crate::{
     cli::TokenArgs,
@@ -22,7 +24,7 @@ pub(super) struct Invited {
 }
 
 impl Invited {
-    /// Who will read what the new host backs up, and the reverse.
+    /// Describes which other agents share the vault. They and the new agent can read each other's backups.
     pub(super) fn in_words(&self) -> String {
         let name = &self.name;
         match self.others.split_last() {
@@ -36,29 +38,29 @@ impl Invited {
     }
 }
 
-/// What controllers say of a vault.
+/// A vault as the controllers report it.
 struct Told<'a> {
     id: VaultId,
     name: &'a Name,
-    /// What its keys were signed with.
+    /// The vault name that was signed together with the keys.
     signed: Option<&'a Name>,
-    /// Nobody asked for it: it is the one that the agent's name has.
+    /// Whether the vault was selected because the agent already uses it, rather than by `--vault`.
     is_of_agent: bool,
 }
 
-/// The vault, which is made if it is not there.
+/// Returns the vault for the new agent, and creates it if it does not exist.
 pub(super) async fn invite(cluster: &Cluster, args: &TokenArgs) -> Result<Invited> {
     let (vaults, agents) = (get::vaults(cluster).await?, get::agents(cluster).await?);
-    let own = agents.iter().find(|agent| agent.name == args.name.as_str());
-    let found = match (&args.vault, own) {
-        // A rebuilt host keeps the vault that its name has.
-        (None, Some(own)) => vaults.iter().find(|vault| vault.id == own.vault),
+    let existing_agent = agents.iter().find(|agent| agent.name == args.name.as_str());
+    let found = match (&args.vault, existing_agent) {
+        // A rebuilt host keeps the vault of the existing agent with its name.
+        (None, Some(existing_agent)) => vaults.iter().find(|vault| vault.id == existing_agent.vault),
         (name, _) => {
             let name = name.as_ref().unwrap_or(&args.name);
             vaults.iter().find(|vault| vault.name == name.as_str())
         }
     };
-    let is_of_agent = args.vault.is_none() && own.is_some();
+    let is_of_agent = args.vault.is_none() && existing_agent.is_some();
     let (keys, name) = match found {
         Some(found) => known(cluster, found, &args.name, is_of_agent).await?,
         None => {
@@ -78,7 +80,7 @@ pub(super) async fn invite(cluster: &Cluster, args: &TokenArgs) -> Result<Invite
     })
 }
 
-/// The keys of a vault that the cluster has, if that is the one that it is called.
+/// Returns the keys and name of an existing vault, after verifying its identity.
 async fn known(
     cluster: &Cluster,
     found: &VaultRow,
@@ -89,14 +91,14 @@ async fn known(
     let name: Name = found.name.parse().map_err(lift_display)?;
     let newest = context.newest_keys(found);
     let signed = newest.as_ref().and_then(|(_, signed, _)| signed.as_ref());
-    let told = Told {
+    let reported = Told {
         id: found.id,
         name: &name,
         signed,
         is_of_agent,
     };
     let notes = context.vault_notes()?;
-    check(&told, agent, &notes)?;
+    check(&reported, agent, &notes)?;
     let keys = context.current_keys(found)?;
     if signed.is_none() {
         if !notes.contains_key(&found.id) {
@@ -111,33 +113,39 @@ async fn known(
     Ok((keys, name))
 }
 
-/// Refuses a vault that is called otherwise than it is.
-fn check(told: &Told<'_>, agent: &Name, notes: &VaultNotes) -> Result<()> {
-    let Told { id, name, .. } = told;
+/// Fails if the reported vault contradicts the signed name or this machine's records.
+fn check(reported: &Told<'_>, agent: &Name, notes: &VaultNotes) -> Result<()> {
+    let Told { id, name, .. } = reported;
     let noted = notes.get(id).map(|note| &note.name);
-    let other = told.signed.into_iter().chain(noted).find(|known| known != name);
+    let conflicting_name = reported
+        .signed
+        .into_iter()
+        .chain(noted)
+        .find(|known| known != name);
     let same_name = notes
         .iter()
         .find(|(known, note)| *known != id && note.name == **name);
-    let of_agent = notes.iter().find(|(_, note)| note.agents.contains(agent));
-    let why = match (other, same_name, of_agent) {
-        (Some(other), ..) => {
-            format!("the cluster reports vault {name}, but the keys belong to vault {other}")
+    let agent_vault = notes.iter().find(|(_, note)| note.agents.contains(agent));
+    let reason = match (conflicting_name, same_name, agent_vault) {
+        (Some(conflicting_name), ..) => {
+            format!("the cluster reports vault {name}, but the keys belong to vault {conflicting_name}")
         }
         (_, Some((known, _)), _) => {
             format!("the cluster reports ID {id} for vault {name}, but this machine recorded {known}")
         }
-        (.., Some((known, note))) if told.is_of_agent && known != id => format!(
+        (.., Some((known, note))) if reported.is_of_agent && known != id => format!(
             "the cluster reports that {agent} uses vault {name}, but its token was created for vault {}",
             note.name
         ),
         _ => return Ok(()),
     };
-    Err(fault(ErrorKind::Denied, format!("no token was created: {why}"))
-        .with_hint("the controller may be compromised; inspect its host before distributing any keys"))
+    Err(
+        fault(ErrorKind::Denied, format!("no token was created: {reason}"))
+            .with_hint("the controller may be compromised; inspect its host before distributing any keys"),
+    )
 }
 
-/// A new vault, or one that this machine knows and the cluster has lost.
+/// Creates a vault. If this machine has keys for a vault of this name that the cluster has lost, they are reused.
 async fn make(cluster: &Cluster, name: &Name) -> Result<VaultKeys> {
     let context = &cluster.context;
     context.check_can_sign(name)?;
@@ -148,7 +156,7 @@ async fn make(cluster: &Cluster, name: &Name) -> Result<VaultKeys> {
         None => VaultKeys::generate(VaultId::generate())
             .map_err(|e| fault(ErrorKind::Internal, format!("generate vault keys: {e}")))?,
     };
-    // Kept here before anyone hears of the vault: keys that exist nowhere cannot be asked for again.
+    // Save the keys locally before registering the vault, so that a vault never exists without its keys.
     context.keep_keys(&keys)?;
     put(cluster, &keys, name, 1).await?;
     Ok(keys)
@@ -186,42 +194,46 @@ mod tests {
             agents: [name(agent)].into(),
         };
         let notes = VaultNotes::from([(db, note("db1", "db1")), (web, note("web", "web1"))]);
-        let refused = |id, called: &str, signed: Option<&str>, agent: &str, is_of_agent| {
-            let (called, signed) = (name(called), signed.map(name));
-            let told = Told {
+        let refused = |id, reported_name: &str, signed: Option<&str>, agent: &str, is_of_agent| {
+            let (reported_name, signed) = (name(reported_name), signed.map(name));
+            let reported = Told {
                 id,
-                name: &called,
+                name: &reported_name,
                 signed: signed.as_ref(),
                 is_of_agent,
             };
-            check(&told, &name(agent), &notes)
+            check(&reported, &name(agent), &notes)
                 .err()
                 .map(|fault| fault.message)
         };
-        // As it is, and a vault that is not known here.
+        // Correctly reported vaults, and a vault that this machine does not know.
         assert_eq!(refused(db, "db1", Some("db1"), "db2", false), None);
         assert_eq!(refused(db, "db1", None, "db1", true), None);
         assert_eq!(refused(new, "guest", None, "guest", false), None);
-        // The database's vault is called that of a guest.
+        // The database's vault is presented as the guest's.
         assert!(
             refused(db, "guest", None, "guest", false)
                 .unwrap()
                 .contains("db1")
         );
         assert!(refused(new, "guest", Some("db1"), "guest", false).is_some());
-        // Another one is called that of the database, or of the agent.
+        // Another vault is presented as the database's, or as the agent's.
         assert!(refused(new, "db1", None, "db2", false).is_some());
         assert!(
             refused(db, "db1", Some("db1"), "web1", true)
                 .unwrap()
                 .contains("web")
         );
-        assert_eq!(refused(db, "db1", Some("db1"), "web1", false), None, "asked for");
+        assert_eq!(
+            refused(db, "db1", Some("db1"), "web1", false),
+            None,
+            "an explicitly requested vault is accepted"
+        );
     }
 
     #[test]
     fn who_shares_the_vault_is_said() {
-        let words = |others: &[&str]| {
+        let description = |others: &[&str]| {
             let invited = Invited {
                 keys: VaultKeys::generate(VaultId([1; 16])).unwrap(),
                 name: name("db1"),
@@ -229,8 +241,8 @@ mod tests {
             };
             invited.in_words()
         };
-        assert!(words(&[]).ends_with("which no other agent uses."));
-        assert!(words(&["db1"]).ends_with("which db1 also uses."));
-        assert!(words(&["db1", "db2", "db3"]).ends_with("which db1, db2 and db3 also use."));
+        assert!(description(&[]).ends_with("which no other agent uses."));
+        assert!(description(&["db1"]).ends_with("which db1 also uses."));
+        assert!(description(&["db1", "db2", "db3"]).ends_with("which db1, db2 and db3 also use."));
     }
 }

@@ -1,7 +1,7 @@
 //! Hides values that look like secrets in the lines of a text file. It prefers hiding too much to hiding too little.
 
 pub(super) const HIDDEN: &str = "[hidden]";
-/// Parts of setting names, in lower case.
+/// Substrings that mark a setting's name as secret, in lower case.
 const KEYWORDS: [&str; 18] = [
     "pass",
     "pwd",
@@ -22,7 +22,7 @@ const KEYWORDS: [&str; 18] = [
     "identified",
     "last-applied",
 ];
-/// Parts of the names of files whose whole content is secret, in lower case.
+/// Substrings of the names of files whose whole content is secret, in lower case.
 const SECRET_FILES: [&str; 13] = [
     "userlist",
     "passwd.client",
@@ -42,24 +42,24 @@ const SECRET_FILES: [&str; 13] = [
 const SECRET_KINDS: [&str; 2] = ["kind: Secret", "\"kind\": \"Secret\","];
 /// Values that are shown although their setting's name contains a keyword.
 const SWITCHES: [&str; 7] = ["yes", "no", "true", "false", "on", "off", "prohibit-password"];
-/// The least length of a random-looking word with both cases and digits, and of one with digits only.
+/// Minimum lengths of a random-looking word: one with digits and mixed case, and one with digits in any case.
 const MIXED_TOKEN_MIN: usize = 16;
 const PLAIN_TOKEN_MIN: usize = 24;
 
-/// The following lines that belong to a hidden value.
+/// Describes which of the following lines still belong to a hidden value.
 #[derive(Clone, Copy)]
 enum Continuation<'t> {
     None,
-    /// The next line, then those that are indented more than this or are list items.
+    /// The next line, and then all lines that are indented more than `indent` or are list items.
     Block {
         indent: usize,
         is_first: bool,
     },
-    /// All up to the line that contains this text.
+    /// All lines up to the one that contains this text.
     Until(&'t str),
 }
 
-/// Returns one line for each of `lines`. `name` is the file's name without its directory.
+/// Returns each of `lines` with its secrets hidden. `name` is the file's name without its directory.
 pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
     let name = name.to_ascii_lowercase();
     let is_secret_file = SECRET_FILES.iter().any(|part| name.contains(part));

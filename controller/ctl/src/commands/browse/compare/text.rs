@@ -15,7 +15,7 @@ use std::{
 
 /// Larger files are not compared.
 const FILE_MAX: u64 = 4 << 20;
-/// After this time, the comparison of a file yields a longer, but still correct, difference.
+/// Time limit for comparing a file. If it is exceeded, the diff is longer but still correct.
 const COMPARISON_TIME: Duration = Duration::from_secs(2);
 const CONTEXT_LINES: usize = 3;
 
@@ -44,7 +44,7 @@ pub(super) async fn hunks(path: &[u8], versions: [Version<'_>; 2], show_secrets:
     Ok(unified(&name, &texts[0], &texts[1], show_secrets))
 }
 
-/// Compares the original lines, so that a changed secret appears as a changed line.
+/// Returns a unified diff. It compares the original lines, so that a changed secret appears as a changed line.
 fn unified(name: &str, before: &str, after: &str, show_secrets: bool) -> String {
     let [old, new] = [before, after].map(|text| text.split_inclusive('\n').collect::<Vec<_>>());
     let [old_shown, new_shown] = [&old, &new].map(|lines| {

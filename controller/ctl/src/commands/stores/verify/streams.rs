@@ -9,7 +9,7 @@ use crate::{
 use holdfast_core::{ErrorKind, SourceRef, VaultId};
 use holdfast_restore::postgres::Generation;
 
-/// Checks the current generation and these closed ones.
+/// Checks the current generation of the journal and the `closed` generations.
 pub(super) async fn check(
     cluster: &Cluster,
     (source, vault): (&SourceRef, VaultId),

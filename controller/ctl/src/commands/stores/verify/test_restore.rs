@@ -1,5 +1,5 @@
-//! `verify --test-restore`: an agent brings a PostgreSQL cluster back in a scratch directory, starts a server on it and looks
-//! through it; or restores files there and compares them.
+//! `verify --test-restore`: an agent restores a snapshot into a scratch directory. For PostgreSQL, it then starts a
+//! server and checks the data. For files, it compares the restored files with the snapshot.
 
 use crate::{
     address::Address,
@@ -29,7 +29,7 @@ pub(crate) async fn run(
     wait: bool,
     format: Format,
 ) -> Result<()> {
-    // What is tried is what is archived; how far that reaches is part of the result.
+    // Test whatever WAL is archived. The result reports how far it reaches.
     let target = RecoveryOptions {
         accept_loss: true,
         ..RecoveryOptions::default()
@@ -62,7 +62,7 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Shows what a test restore came to, and turns that into the command's outcome.
+/// Prints the result of a test restore, and converts it to the command's outcome.
 pub(in crate::commands) fn finish(job: JobRow, format: Format) -> Result<()> {
     match format {
         Format::Json | Format::Yaml => output::report(&output::value(&job, format)?),
@@ -73,8 +73,8 @@ pub(in crate::commands) fn finish(job: JobRow, format: Format) -> Result<()> {
     let Some(report) = &job.test else {
         return Err(fault(ErrorKind::Internal, "the agent reported no test result"));
     };
-    for (name, why) in report.not_run() {
-        message!("warning: {name} was skipped or did not finish: {why}");
+    for (name, reason) in report.not_run() {
+        message!("warning: {name} was skipped or did not finish: {reason}");
     }
     match report.findings {
         0 => Ok(()),
