@@ -1,19 +1,16 @@
-//! Measures the chunk index as it is shipped, and the two databases it was chosen from: rebuild, look-ups after
-//! reopening, memory, disk.
+//! Benchmarks the chunk index and the two databases that were considered for it: build time, lookups after reopening,
+//! memory and disk use.
 //!
-//! `index_bench index|redb|fjall build|lookup DIR [CACHE_MIB] [THREADS]`; `build` and `lookup` are separate
-//! processes so that the second one opens a database whose memory is cold. `index` is the index itself, with
-//! its list of packs, and its own cache unless one is given; the others are bare databases.
+//! Usage: `index_bench index|redb|fjall build|lookup DIR [CACHE_MIB] [THREADS]`. `build` and `lookup` are separate
+//! processes, so that `lookup` starts with a cold cache. `index` is the real index, including its list of packs, and
+//! uses its default cache size unless one is given. The other engines are bare databases.
 
 #![allow(
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "tests and measurements tell what they saw"
+    reason = "a benchmark prints its results"
 )]
-#![allow(
-    clippy::disallowed_methods,
-    reason = "it measures the time of its own processor"
-)]
+#![allow(clippy::disallowed_methods, reason = "a benchmark measures its own run time")]
 
 use holdfast_controller::index::{ChunkIndex, IndexOptions, IndexedPack};
 use holdfast_core::{ChunkId, PackId, VaultId};
@@ -28,7 +25,7 @@ const IDS: u64 = 10_000_000;
 const IDS_PER_PACK: u64 = 1_000;
 const PACKS_PER_BATCH: u64 = 100;
 const QUERY: usize = 1_024;
-/// Of the bare databases.
+/// Default cache size of the bare databases.
 const CACHE_MIB: usize = 128;
 const RUN_FOR: Duration = Duration::from_secs(6);
 const VAULT: VaultId = VaultId([1; 16]);
@@ -38,7 +35,7 @@ const CHUNKS: redb::TableDefinition<&[u8; 36], &[u8]> = redb::TableDefinition::n
 type LookUp = Box<dyn Fn(&[[u8; 36]]) -> Fallible<usize> + Send + Sync>;
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// A bijective mixer (splitmix64), so that every id is distinct and any can be made again.
+/// A bijective mixer (splitmix64), so that every ID is distinct and reproducible.
 fn mix(mut x: u64) -> u64 {
     x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -62,7 +59,7 @@ fn value(n: u64) -> [u8; 12] {
     value
 }
 
-/// Half of the ids of a query exist, in sorted order, as the index service asks.
+/// Returns the keys of one query, sorted as the index service sorts them. Half of them exist.
 fn query(round: u64) -> Vec<[u8; 36]> {
     let mut keys: Vec<_> = (0..QUERY as u64)
         .map(|i| {
@@ -122,7 +119,7 @@ fn index_open(dir: &Path, cache_mib: Option<usize>) -> Fallible<ChunkIndex> {
     Ok(ChunkIndex::open(dir, options)?)
 }
 
-/// The packs of one batch, as a rebuild adds them.
+/// Returns the packs of one batch, in the form in which a rebuild adds them.
 fn packs(number: u64) -> Vec<IndexedPack> {
     let first = number * PACKS_PER_BATCH;
     let blobs =
@@ -143,7 +140,7 @@ fn fjall_open(dir: &Path, cache_mib: usize) -> Fallible<(fjall::Database, fjall:
     let db = fjall::Database::builder(dir)
         .cache_size(cache_mib as u64 * 1024 * 1024)
         .open()?;
-    // Keys are hashes: nothing in them can be compressed.
+    // Keys are hashes, so they are incompressible.
     let options = || {
         fjall::KeyspaceCreateOptions::default()
             .data_block_compression_policy(fjall::config::CompressionPolicy::disabled())
@@ -185,11 +182,11 @@ fn build(engine: &str, dir: &Path, given_cache_mib: Option<usize>) -> Fallible<(
     } else {
         let (db, chunks) = fjall_open(dir, cache_mib)?;
         for number in 0..batches {
-            let mut batch_of = db.batch();
+            let mut write_batch = db.batch();
             for (key, value) in batch(number) {
-                batch_of.insert(&chunks, key, value);
+                write_batch.insert(&chunks, key, value);
             }
-            batch_of.commit()?;
+            write_batch.commit()?;
         }
         db.persist(fjall::PersistMode::SyncAll)?;
     }
@@ -241,22 +238,18 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
                 .map(|thread| {
                     let get = &get;
                     scope.spawn(move || -> Fallible<(u64, Duration)> {
-                        let (mut round, mut asked, mut spent) =
+                        let (mut round, mut lookups, mut cpu_time) =
                             ((pass * 2 + thread) << 32, 0, Duration::ZERO);
                         while start.elapsed() < RUN_FOR {
                             let keys = query(round);
                             let begin = thread_time();
                             let hits = get(&keys)?;
-                            spent += thread_time() - begin;
-                            assert_eq!(
-                                hits,
-                                QUERY / 2,
-                                "an id was not found, or one was found that is not there"
-                            );
-                            asked += QUERY as u64;
+                            cpu_time += thread_time() - begin;
+                            assert_eq!(hits, QUERY / 2, "exactly half of the queried IDs must be found");
+                            lookups += QUERY as u64;
                             round += 1;
                         }
-                        Ok((asked, spent))
+                        Ok((lookups, cpu_time))
                     })
                 })
                 .collect();
@@ -264,8 +257,8 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
         });
         let mut rate = 0.0;
         for count in counts {
-            let (asked, spent) = count.map_err(|_| "a worker panicked")??;
-            rate += asked as f64 / spent.as_secs_f64();
+            let (lookups, cpu_time) = count.map_err(|_| "a worker panicked")??;
+            rate += lookups as f64 / cpu_time.as_secs_f64();
         }
         println!(
             "pass {pass}: {threads} threads, all together {rate:.0} look-ups per second of CPU, making the keys not counted"
@@ -275,7 +268,7 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
     Ok(())
 }
 
-/// CPU time of this thread: what else the machine does must not count.
+/// CPU time of this thread, which excludes other load on the machine.
 fn thread_time() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
@@ -284,12 +277,12 @@ fn thread_time() -> Duration {
 fn main() -> Fallible<()> {
     let args: Vec<String> = std::env::args().collect();
     let usage = "usage: index_bench index|redb|fjall build|lookup DIR [CACHE_MIB] [THREADS]";
-    let [_, engine, what, dir, rest @ ..] = &args[..] else {
+    let [_, engine, action, dir, rest @ ..] = &args[..] else {
         return Err(usage.into());
     };
     let cache_mib = rest.first().map(|n| n.parse()).transpose()?;
     let threads = rest.get(1).map_or(Ok(1), |n| n.parse())?;
-    match what.as_str() {
+    match action.as_str() {
         "build" => build(engine, Path::new(dir), cache_mib),
         "lookup" => lookup(engine, Path::new(dir), cache_mib, threads),
         _ => Err(usage.into()),

@@ -1,6 +1,6 @@
-//! Suspect snapshots, and the earlier snapshots that are retained because of them.
+//! Queries for suspect snapshots, and for the earlier snapshots that are retained because of them.
 //!
-//! `holdfast_policy::History` decides when a snapshot is committed. This module reads the results.
+//! `holdfast_policy::History` assesses each snapshot when it is committed. This module reads the results.
 
 use crate::{
     catalog::{
@@ -29,14 +29,14 @@ pub(crate) fn unaccepted(view: &impl Queries, source: &SourceRef) -> Result<BTre
     }
 }
 
-/// The same for snapshots that the caller has already read.
+/// Like `unaccepted`, for snapshots that the caller has already read.
 pub(crate) fn unaccepted_among(
     view: &impl Queries,
     source: &SourceRef,
     newest_first: &[Snapshot],
 ) -> Result<BTreeMap<SnapshotId, String>> {
     let accepted = view.source_plan(source)?.and_then(|plan| plan.meant);
-    let (mut known, mut suspects) = (Known::default(), BTreeMap::new());
+    let (mut baseline, mut suspects) = (Known::default(), BTreeMap::new());
     for snapshot in newest_first.iter().rev() {
         if let Some(anomaly) = snapshot.anomaly {
             suspects.insert(snapshot.id, anomaly.to_string());
@@ -44,12 +44,12 @@ pub(crate) fn unaccepted_among(
             // Earlier versions recorded no result, and compared only the number of files. Imported snapshots have none.
             let files = (snapshot.stats != RunStats::default()).then_some(snapshot.stats.files);
             if accepted.is_some_and(|(since, until)| (since..=until).contains(&snapshot.finished_at)) {
-                known.accept(files);
-            } else if known.note(snapshot.finished_at, files) {
+                baseline.accept(files);
+            } else if baseline.note(snapshot.finished_at, files) {
                 suspects.insert(snapshot.id, "most of the files are missing".into());
             }
         } else {
-            known.accept(Some(snapshot.stats.files));
+            baseline.accept(Some(snapshot.stats.files));
         }
     }
     Ok(suspects)

@@ -1,4 +1,4 @@
-//! The services that agents and operators call, and who may call what.
+//! The gRPC services that agents and operators call, and their authorisation rules.
 
 pub mod agent;
 pub mod authorise;
@@ -6,5 +6,5 @@ pub mod control;
 mod rules;
 pub(crate) mod standard;
 
-// The released paths of these modules.
+// Re-exported so that the released paths of these modules keep working.
 pub use crate::{fleet, storage::maintenance, wire};

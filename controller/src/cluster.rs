@@ -1,9 +1,10 @@
-//! Several controllers as one. The Raft leader is the *active* member and runs all services; the others mirror its
-//! store and relay client connections to it. A single controller runs the same code without peers.
+//! Runs several controllers as one cluster. The Raft leader is the *active* member and runs all services; the others
+//! mirror its store and relay client connections to it. A member's time as the active one is a *tenure*. A single
+//! controller runs the same code without peers.
 //!
-//! **Architecture invariants.** Only an in-sync member becomes active. Packs are mirrored before they are registered.
-//! A member accepts no mirrored write until its own tenure has stopped completely. Nobody deletes remotely: in-sync
-//! members follow the catalog's tombstones. See `docs/design/cluster.md`.
+//! **Architecture invariants.** Only an in-sync member becomes active. Packs are mirrored before they are registered. A
+//! member accepts no mirrored write until its own tenure has stopped completely. No member deletes objects on another:
+//! in-sync members follow the catalog's tombstones. See `docs/design/cluster.md`.
 
 mod failover;
 mod leadership;

@@ -1,4 +1,4 @@
-//! `controller.toml`.
+//! Loads and validates `controller.toml`.
 
 use crate::{
     error::{Error, Result},
@@ -14,52 +14,53 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Stores of one controller in this version.
+/// Maximum number of `[[store]]` sections in this version.
 const STORES_MAX: usize = 1;
-/// Sites have names like everything else.
+/// The site of a store that does not specify one.
 const DEFAULT_SITE: &str = "primary";
 
-/// In the identity directory of a cluster member.
+/// The file that marks a cluster member, in its identity directory.
 pub(crate) const MEMBER_FILE: &str = "member.json";
 
 /// The configuration of a controller.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Raft log, catalog, index, snapshots of the catalog.
+    /// The directory for the Raft log, the catalog, its snapshots and the chunk index.
     pub data_dir: PathBuf,
-    /// Who it is; written by `holdfastctl init`.
+    /// The directory with the controller's keys and certificates; written by `holdfastctl init`.
     pub identity_dir: PathBuf,
-    /// The node itself.
+    /// The `[node]` section.
     pub node: Node,
-    /// Where packs lie.
+    /// The primary store.
     #[serde(default)]
     pub store: Vec<Store>,
-    /// Logs, traces, metrics.
+    /// The settings for logs, traces and metrics.
     #[serde(default)]
     pub telemetry: TelemetryConfig,
-    /// Who is told when something is wrong.
+    /// The notification channels, by name.
     #[serde(default)]
     pub notify: BTreeMap<Name, ChannelConfig>,
-    /// When they get a report: a schedule as in policies, or `never`.
+    /// When the channels receive a report: a schedule as in policies, or `never`.
     #[serde(default = "default_report")]
     pub report: String,
 }
 
-/// The node itself.
+/// The ID, addresses and role of this controller.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
-    /// Its number in the cluster; never given to another node again. A controller that has joined uses the number that it was assigned.
+    /// The node ID, which must never be reused in a cluster. A controller that has joined uses the ID that it was
+    /// assigned.
     pub id: u64,
-    /// Where it listens, host:port.
+    /// The listen address, as host:port.
     pub listen: String,
-    /// Where others reach it, if that is not where it listens.
+    /// The address at which others reach this node, if it differs from `listen`.
     pub advertise: Option<String>,
-    /// Additional host names and IP addresses for its certificate.
+    /// Additional host names and IP addresses for the certificate.
     #[serde(default)]
     pub tls_names: Vec<String>,
-    /// It votes and keeps the catalog, but has no store. Set by `join --witness`.
+    /// Whether this is a witness, which votes and keeps the catalog but has no store. Set by `join --witness`.
     #[serde(default)]
     pub witness: bool,
 }
@@ -68,12 +69,12 @@ pub struct Node {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Store {
-    /// The site it belongs to.
+    /// The store's site.
     #[serde(default = "default_site")]
     pub site: String,
     /// The directory.
     pub path: PathBuf,
-    /// What it keeps free for commits, deletions and garbage collection, for example "10GiB".
+    /// The space kept free for commits, deletions and garbage collection, for example "10GiB".
     pub reserve: Option<Size>,
 }
 
@@ -86,17 +87,17 @@ fn default_site() -> String {
 }
 
 impl Config {
-    /// Reads and checks a configuration file.
+    /// Reads and validates a configuration file.
     ///
     /// # Errors
-    /// `Config` with file, line and what is wrong.
+    /// `Config`, with the file, the line and the problem.
     pub fn load(path: &Path) -> Result<Self> {
-        let wrong = |why: String| Error::Config(format!("{}: {why}", path.display()));
+        let invalid = |reason: String| Error::Config(format!("{}: {reason}", path.display()));
         let config: Self = settings::load(path).map_err(|error| match error.hint() {
             Some(hint) => Error::Config(format!("{error}; {hint}")),
             None => Error::Config(error.to_string()),
         })?;
-        config.check().map_err(wrong)?;
+        config.check().map_err(invalid)?;
         Ok(config)
     }
 
@@ -155,23 +156,23 @@ impl Config {
     /// The store that this controller serves.
     ///
     /// # Errors
-    /// `Config` when there is none.
+    /// `Config` if no store is configured.
     pub fn served_store(&self) -> Result<&Store> {
         self.store
             .first()
             .ok_or_else(|| Error::Config("no [[store]] is configured: add one with `site` and `path`".into()))
     }
 
-    /// The site of its store. In a cluster, the roster takes precedence.
+    /// The site of the configured store. In a cluster, the roster takes precedence.
     pub(crate) fn site(&self) -> Result<Name> {
         let site = self.served_store()?.site.parse::<Name>();
         site.map_err(|error| Error::Config(format!("site: {error}")))
     }
 
-    /// When reports are due; none when never.
+    /// Returns the report schedule, or `None` for `never`.
     ///
     /// # Errors
-    /// What is wrong with the setting.
+    /// If the schedule is invalid.
     pub fn report_schedule(&self) -> std::result::Result<Option<Schedule>, ScheduleError> {
         if self.report == "never" {
             return Ok(None);
@@ -179,13 +180,13 @@ impl Config {
         Schedule::parse(&self.report, &local_zone(), 0).map(Some)
     }
 
-    /// The file that a running controller holds locked.
+    /// The path of the file that a running controller keeps locked.
     #[must_use]
     pub fn lock_path(&self) -> PathBuf {
         self.data_dir.join("lock")
     }
 
-    /// The settings that differ from others, by name.
+    /// Returns the names of the settings that differ from `other`.
     #[must_use]
     pub fn differences(&self, other: &Self) -> Vec<&'static str> {
         let Self {
@@ -210,7 +211,7 @@ impl Config {
         differ.map(|(name, _)| name).collect()
     }
 
-    /// Where others reach this node.
+    /// The address at which others reach this node.
     #[must_use]
     pub fn address(&self) -> &str {
         self.node.advertise.as_deref().unwrap_or(&self.node.listen)

@@ -1,8 +1,8 @@
-//! The data path: sessions, queries, uploads, commits and reads, as agents and admins see them.
+//! Implements `DataService`: sessions, deduplication queries, uploads, commits and reads for agents and administrators.
 //!
-//! **Architecture invariants.** Every writing call shows its session and fence, and both are looked up in the
-//! catalog. Answers to queries are hints; the closure check before a commit is what snapshots rely on. An agent
-//! reads its own vault only.
+//! **Architecture invariants.** Every writing call presents its session and fence, and both are checked against the
+//! catalog. Query results are only hints; snapshots rely on the closure check before the commit. An agent can read only
+//! its own vault.
 
 mod access;
 mod commit;
@@ -57,22 +57,23 @@ use std::{
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument;
 
-/// Uploads of one session at a time: as many as agents send, and as many that they gave up but that still run here.
+/// Maximum number of concurrent uploads per session: as many as an agent sends, plus as many abandoned ones that are
+/// still running here.
 const UPLOADS_PER_SESSION: usize = 2 * limits::UPLOADS_IN_FLIGHT;
 
-/// What the data service works on.
+/// The components that the data service uses.
 pub struct DataParts {
     /// The catalog.
     pub catalog: Catalog,
-    /// Leases of sessions.
+    /// The sessions' leases.
     pub leases: Arc<Leases>,
-    /// The store that is served.
+    /// The primary store.
     pub store: Arc<dyn Store>,
     /// The chunk index of that store.
     pub index: Arc<ChunkIndex>,
-    /// Takes packs in.
+    /// Receives uploaded packs.
     pub ingest: Arc<Ingest>,
-    /// The agents: their spools may hold what journals lack.
+    /// The connected agents, whose spools may hold WAL that the journals lack.
     pub fleet: Arc<dyn Fleet>,
 }
 
@@ -91,7 +92,7 @@ pub struct Data {
 type PackCheck = Arc<dyn Fn(VaultId) -> BoxFuture<'static, ()> + Send + Sync>;
 
 impl Data {
-    /// A service over these parts.
+    /// Creates the service.
     #[must_use]
     pub fn new(parts: DataParts) -> Self {
         let since = parts.catalog.view().applied_index();
@@ -105,7 +106,7 @@ impl Data {
         }
     }
 
-    /// The same, which acknowledges only after the sites that policies name.
+    /// Makes the service acknowledge data only after it has reached the sites that policies require.
     #[must_use]
     pub fn with_sites(self, sites: Arc<Sites>) -> Self {
         Self {
@@ -133,7 +134,7 @@ impl Data {
         }
     }
 
-    /// The service for a gRPC server, with its message limits.
+    /// Wraps the service for a gRPC server, with its message size limits.
     #[must_use]
     pub fn into_server(self) -> DataServiceServer<Self> {
         DataServiceServer::new(self)
@@ -155,7 +156,7 @@ impl Data {
             incarnation: peer.incarnation,
             job: wire::id(&request.job)?,
             attempt: request.attempt,
-            // Zero is no identifier: agents say so of what is no cluster.
+            // Agents send 0 for a source that is not a PostgreSQL cluster.
             system_id: (request.system_id != 0).then_some(request.system_id),
         };
         let catalog = &self.parts.catalog;
@@ -179,7 +180,7 @@ impl Data {
         let parent_root = match &parent {
             Some(parent) => match root_object(&*self.parts.store, parent).await {
                 Ok(root) => root,
-                // The agent then reads everything anew, which is also how such damage heals.
+                // Without the parent's root, the agent reads all data again, which also recovers from the damage.
                 Err(error) => {
                     tracing::error!(snapshot = %parent.id, %error, "cannot read the root of the parent snapshot");
                     root_damage::suspect(&self.parts.catalog, &*self.parts.store, parent.id).await;
@@ -203,6 +204,7 @@ impl Data {
         })
     }
 
+    /// Returns a bitmap that shows which of the queried chunks the session's vault already has.
     async fn known(&self, peer: &access::Agent, request: pb::QueryRequest) -> Result<pb::QueryResponse> {
         let session = self.open_session(peer, request.session.as_ref()).await?;
         let ids = wire::chunk_ids(&request.ids)?;
@@ -210,13 +212,13 @@ impl Data {
             .parts
             .index
             .blocking(move |index| {
-                // Sorted look-ups find their neighbours in the cache.
+                // Sorted lookups have better cache locality.
                 let mut order: Vec<usize> = (0..ids.len()).collect();
-                order.sort_unstable_by_key(|at| ids[*at]);
-                let sorted: Vec<_> = order.iter().map(|at| ids[*at]).collect();
+                order.sort_unstable_by_key(|position| ids[*position]);
+                let sorted: Vec<_> = order.iter().map(|position| ids[*position]).collect();
                 let mut bits = vec![0_u8; ids.len().div_ceil(8)];
-                for (at, known) in order.into_iter().zip(index.contains(session.vault, &sorted)?) {
-                    bits[at / 8] |= u8::from(known) << (at % 8);
+                for (position, known) in order.into_iter().zip(index.contains(session.vault, &sorted)?) {
+                    bits[position / 8] |= u8::from(known) << (position % 8);
                 }
                 Ok(bits)
             })
@@ -248,7 +250,7 @@ impl Data {
             pack: wire::id::<PackId>(&header.pack)?,
             len: header.len,
         };
-        let place = UploadPlace::take(&self.uploads, session.id)?;
+        let slot = UploadPlace::take(&self.uploads, session.id)?;
         let ingest = Arc::clone(&self.parts.ingest);
         let frames = frames.map(|frame| match frame.map_err(broken_stream)?.body {
             Some(pb::upload_frame::Body::Data(data)) => Ok(data),
@@ -257,11 +259,11 @@ impl Data {
                 "an upload frame contains no data",
             )),
         });
-        // In a task of its own: a caller that goes away after its last byte must not leave a pack on disk
-        // that nobody registers.
+        // Runs in its own task, so that a caller that disconnects after its last byte does not leave an unregistered
+        // pack on disk.
         let task = tokio::spawn(
             async move {
-                let _place = place;
+                let _slot = slot;
                 ingest.receive(&session, announced, header.offset, frames).await
             }
             .in_current_span(),
@@ -317,7 +319,7 @@ impl Data {
         let view = self.parts.catalog.read().await?;
         let unknown = || Error::refused(ErrorKind::NotFound, format!("there is no snapshot {id}"));
         let snapshot = view.snapshot(id)?.ok_or_else(unknown)?;
-        // To an agent, another vault's snapshot is one that is not there.
+        // To an agent, a snapshot of another vault appears not to exist.
         if !reader.may_read(&view, snapshot.vault)? {
             return Err(unknown());
         }
@@ -332,7 +334,7 @@ impl Data {
         })
     }
 
-    /// Where an admin may find the store, if its host is this one.
+    /// Returns the store's directory to an administrator, who can read it directly when on the same host.
     fn local_store(&self, reader: &access::Reader) -> Option<pb::LocalStore> {
         let directory = self.parts.store.directory()?.to_str()?;
         reader.is_admin().then(|| pb::LocalStore {
@@ -342,7 +344,7 @@ impl Data {
     }
 }
 
-/// The stream of a client broke or was cut.
+/// Converts the error of a client stream that failed or was closed.
 fn broken_stream(status: Status) -> Error {
     let fault = from_status(&status);
     Error::refused(fault.kind, format!("the upload was interrupted: {fault}"))
@@ -352,7 +354,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// One of a session's uploads.
+/// Counts one upload against its session's limit until it is dropped.
 struct UploadPlace {
     uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
     session: SessionId,
@@ -412,13 +414,13 @@ impl DataService for Data {
     ) -> Result<Response<pb::RenewLeaseResponse>, Status> {
         let peer = access::agent(&request)?;
         let renewed = async {
-            let shown = request.get_ref().session.as_ref();
+            let session_ref = request.get_ref().session.as_ref();
             let ttl = match self
-                .open_session(&peer, shown)
+                .open_session(&peer, session_ref)
                 .await
                 .and_then(|session| self.parts.leases.renew(session.id))
             {
-                Err(_) if self.waits_for_sites(&self.shown_session(&peer, shown).await?)? => {
+                Err(_) if self.waits_for_sites(&self.shown_session(&peer, session_ref).await?)? => {
                     limits::LEASE_TTL
                 }
                 ttl => ttl?,
@@ -456,7 +458,8 @@ impl DataService for Data {
         request: Request<pb::CommitRequest>,
     ) -> Result<Response<pb::CommitResponse>, Status> {
         let peer = access::agent(&request)?;
-        // In a task of its own, so that what the catalog decides is also what happens to the root object.
+        // Runs in its own task, so that the root object is handled according to the catalog's decision even if the
+        // caller disconnects.
         let this = self.clone();
         let task = tokio::spawn(
             async move { this.commit_snapshot(&peer, request.into_inner()).await }.in_current_span(),
@@ -507,7 +510,8 @@ impl DataService for Data {
         request: Request<pb::AppendJournalRequest>,
     ) -> Result<Response<pb::AppendJournalResponse>, Status> {
         let peer = access::agent(&request)?;
-        // In a task of its own, so that what the catalog decides is also what happens to the root object.
+        // Runs in its own task, so that the root object is handled according to the catalog's decision even if the
+        // caller disconnects.
         let this = self.clone();
         let task = tokio::spawn(
             async move { this.append_to_journal(&peer, request.into_inner()).await }.in_current_span(),

@@ -1,4 +1,5 @@
-//! The duties of the leader.
+//! The leader's background tasks (duties): schedules, retention, garbage collection, scrubbing, test restores and
+//! alerts.
 
 mod alerts;
 mod automatic_tests;

@@ -1,5 +1,5 @@
-//! Duties: what only the leader does, for as long as it leads. One supervisor for all of them, and a board on which `get tasks` reads
-//! how each one goes.
+//! Duties: background tasks that run only while this node is the leader. Contains the `Duty` trait, the supervisor loop
+//! that runs each duty, and the status board that `get tasks` reads.
 
 use crate::{
     catalog::{Actor, CatalogView, Command, Reply},
@@ -12,21 +12,22 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How often a node looks whether it leads.
+/// How often a node checks whether it has become the leader.
 const LEADER_CHECK: Duration = Duration::from_secs(1);
-/// First and longest pause after a step that failed.
+/// Initial and maximum backoff after a failed step.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
 
-/// How much longer a duty rests than it worked: disks and processors are for backups first.
+/// After a step, a duty pauses at least this many times the step's duration, because backups have priority on disks and
+/// CPUs.
 const REST: u32 = 10;
 
-/// Something that the leader does again and again.
+/// A background task that the leader runs repeatedly.
 #[async_trait::async_trait]
 pub trait Duty: Send + 'static {
-    /// Its name, for people.
+    /// The duty's display name.
     fn name(&self) -> &'static str;
-    /// Does what is to be done now, and says how long nothing is. What was begun in another term may be done by now: each step looks
-    /// anew.
+    /// Does the work that is due, and returns how long to pause. Every step must read the current state again, because
+    /// work started in another term may have finished.
     async fn step(&mut self, leading: &Leading) -> Result<Next>;
     /// A failure that no later attempt has resolved. It remains on the board while the duty idles between attempts.
     fn failure(&self) -> Option<String> {
@@ -34,43 +35,43 @@ pub trait Duty: Send + 'static {
     }
 }
 
-/// What comes after a step.
+/// The result of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Next {
-    /// How long to wait.
+    /// How long to wait before the next step.
     pub pause: Duration,
-    /// What the step did; none when there was nothing to do.
+    /// A description of what the step did, or `None` if it was idle.
     pub done: Option<String>,
 }
 
 impl Next {
-    /// Nothing was to be done.
+    /// The result of a step that had nothing to do.
     #[must_use]
     pub fn idle(pause: Duration) -> Self {
         Self { pause, done: None }
     }
 
-    /// Something was.
+    /// The result of a step that did the work described by `summary`.
     #[must_use]
-    pub fn did(pause: Duration, what: impl Into<String>) -> Self {
+    pub fn did(pause: Duration, summary: impl Into<String>) -> Self {
         Self {
             pause,
-            done: Some(what.into()),
+            done: Some(summary.into()),
         }
     }
 }
 
-/// The leader's claim, for one term. Only the supervisor makes one.
+/// A handle to the catalog that is valid for one term of leadership. Only the supervisor creates one.
 pub struct Leading {
     catalog: Catalog,
     term: u64,
 }
 
 impl Leading {
-    /// Has the cluster agree on a command, if this node still leads in the same term.
+    /// Proposes a command, if this node is still the leader in the same term.
     ///
     /// # Errors
-    /// As of [`Catalog::propose`], and `Unavailable` once the term is over.
+    /// Those of [`Catalog::propose`], and `Unavailable` once the term has ended.
     pub async fn propose(&self, command: Command) -> Result<Reply> {
         if term_of(&self.catalog) != Some(self.term) {
             return Err(Error::Unavailable("this node is no longer the leader".into()));
@@ -78,44 +79,44 @@ impl Leading {
         self.catalog.propose(Actor::System, None, command).await
     }
 
-    /// The catalog as applied here, which a leader has whole.
+    /// The locally applied catalog, which is complete on the leader.
     #[must_use]
     pub fn view(&self) -> CatalogView {
         self.catalog.view()
     }
 
-    /// The catalog's handle.
+    /// The catalog handle.
     #[must_use]
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
     }
 
-    /// Catalog time.
+    /// The current catalog time.
     #[must_use]
     pub fn now(&self) -> UnixMillis {
         self.catalog.now()
     }
 }
 
-/// How a duty goes.
+/// The status of one duty.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct DutyState {
-    /// When its last step ended; 0 = none has.
+    /// When its last step finished; 0 if none has.
     pub stepped_at: UnixMillis,
-    /// When a step last did something; 0 = none has.
+    /// When a step last did any work; 0 if none has.
     pub done_at: UnixMillis,
-    /// What that was.
+    /// A description of that work.
     pub done: String,
-    /// Why the last step failed; empty when it did not.
+    /// The error of the last step; empty if it succeeded.
     pub error: String,
 }
 
-/// The states of all duties by name.
+/// The status of every duty, by name.
 #[derive(Debug, Default, Clone)]
 pub struct Board(Arc<Mutex<BTreeMap<&'static str, DutyState>>>);
 
 impl Board {
-    /// As they are now.
+    /// Returns a copy of the current states.
     #[must_use]
     pub fn states(&self) -> Vec<(&'static str, DutyState)> {
         let states = self.0.lock();
@@ -141,38 +142,40 @@ impl Board {
     }
 }
 
+/// The current term, if this node is the leader.
 fn term_of(catalog: &Catalog) -> Option<u64> {
-    let own = catalog.raft().metrics().borrow().id;
+    let own_id = catalog.raft().metrics().borrow().id;
     catalog
         .leader()
-        .filter(|(leader, _)| *leader == own)
+        .filter(|(leader, _)| *leader == own_id)
         .map(|(_, term)| term)
 }
 
-/// Carries a duty out whenever this node leads, until told to stop. A step that fails is tried again, ever later.
+/// Runs a duty whenever this node is the leader, until `stop` is cancelled. A failed step is retried with exponential
+/// backoff.
 pub async fn carry_out(mut duty: Box<dyn Duty>, catalog: Catalog, board: Board, stop: CancellationToken) {
-    let mut pause = PAUSE.0;
+    let mut backoff = PAUSE.0;
     loop {
         let wait = match term_of(&catalog) {
             None => LEADER_CHECK,
             Some(term) => {
-                let leading = Leading {
+                let leader = Leading {
                     catalog: catalog.clone(),
                     term,
                 };
-                let began = Instant::now();
-                let outcome = duty.step(&leading).await;
-                let rest = began.elapsed() * REST;
+                let started = Instant::now();
+                let outcome = duty.step(&leader).await;
+                let min_pause = started.elapsed() * REST;
                 board.note(duty.name(), catalog.now(), &outcome, duty.failure());
                 match outcome {
                     Ok(next) => {
-                        pause = PAUSE.0;
-                        next.pause.max(rest)
+                        backoff = PAUSE.0;
+                        next.pause.max(min_pause)
                     }
                     Err(error) => {
                         tracing::warn!(duty = duty.name(), %error, "background task failed; will retry");
-                        let wait = pause;
-                        pause = (pause * 2).min(PAUSE.1);
+                        let wait = backoff;
+                        backoff = (backoff * 2).min(PAUSE.1);
                         wait
                     }
                 }

@@ -1,4 +1,4 @@
-//! What the leader knows of agents beside the catalog: who is connected, how jobs go on.
+//! The leader's live view of agents, which is not stored in the catalog: connections, job progress and queue reports.
 
 use crate::catalog::Queries;
 use futures::future::BoxFuture;
@@ -7,17 +7,17 @@ use holdfast_proto::v1::{AddressProbe, JobProgress, Limits, Queue, QueueReport};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What to do when a machine was copied with its agent.
+/// The remedy for a machine that was cloned together with its agent's identity.
 pub(crate) const DOUBLE_HINT: &str = "stop the agent on the copy, move its state directory away, and join it under its own name (holdfastctl \
      token create NAME)";
 
-/// The connected agents, as services see them.
+/// The interface through which services query and notify connected agents.
 pub trait Fleet: Send + Sync {
     /// Whether the agent's control stream is open.
     fn is_connected(&self, agent: &Name) -> bool;
     /// Agents whose identity two machines use at the same time.
     fn doubles(&self) -> Vec<Name>;
-    /// The `[hooks.NAME]` sections of all connected agents, as agent and `NAME`.
+    /// The `[hooks.NAME]` sections of all connected agents, as pairs of agent and `NAME`.
     fn hooks(&self) -> Vec<(Name, String)> {
         Vec::new()
     }
@@ -29,27 +29,29 @@ pub trait Fleet: Send + Sync {
     fn address_probes(&self) -> Vec<(Name, Arc<[AddressProbe]>)> {
         Vec::new()
     }
-    /// When it was last heard of; 0 = not since this controller started.
+    /// When the agent was last heard from; 0 if not since this controller started.
     fn last_seen(&self, agent: &Name) -> UnixMillis;
-    /// How many are connected.
+    /// The number of connected agents.
     fn connected(&self) -> usize;
-    /// How a running job goes on, as its agent last said.
+    /// The progress that the agent last reported for a running job.
     fn progress(&self, job: JobId) -> Option<JobProgress>;
-    /// Changes whenever any job's progress does.
+    /// A counter that changes whenever any job's progress changes.
     fn progress_changes(&self) -> watch::Receiver<u64>;
-    /// A job was cancelled: tell its agent.
+    /// Notifies the agent that its job was cancelled.
     fn job_cancelled(&self, job: JobId, agent: &Name);
-    /// The limits of a running job's source changed: tell its agent.
+    /// Notifies the agent that the limits of its running job's source have changed.
     fn limits_changed(&self, job: JobId, agent: &Name, limits: Limits);
-    /// Other addresses of controllers are to be known from now on: tell all agents.
+    /// Sends the new list of controller addresses to all agents.
     fn addresses_changed(&self, addresses: &[String]);
-    /// What waits at an agent, as it last said since it is connected.
+    /// The agent's latest queue report on its current connection.
     fn queues(&self, agent: &Name) -> Option<QueueReport>;
-    /// Asks an agent what waits there. The answer is of a moment after the question; none when it does not come soon.
+    /// Requests a queue report from the agent. The report reflects a moment after the request. Returns `None` if it
+    /// does not arrive soon.
     fn ask_queues<'a>(&'a self, agent: &'a Name) -> BoxFuture<'a, Option<QueueReport>>;
 }
 
-/// What an agent's report says of a source: by its name alone if it is the agent's own, else by all of its address.
+/// Finds a source's queue in an agent's report. The agent's own sources are listed by name, others by their full
+/// `AGENT/NAME` address.
 pub(crate) fn queue_of<'r>(
     report: Option<&'r QueueReport>,
     agent: &Name,

@@ -1,4 +1,4 @@
-//! What is wrong, asked by `status`, by messages to people and by metrics alike: one list, so that none of them says something else.
+//! Detects problems in the cluster. `status`, alerts and metrics all use this one report, so that they always agree.
 
 mod anomalies;
 mod cluster;
@@ -51,24 +51,24 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 const HOUR_MS: u64 = 3600 * 1000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// Something that is wrong, or will be.
+/// A current or impending problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Concern {
-    /// Names it from one look to the next: it is told once.
+    /// Identifies the problem across health checks, so that it is alerted only once.
     pub key: String,
-    /// What has it: a source, a store, a host. Empty where the text says it.
+    /// The affected source, store or host. Empty if `text` names it.
     pub subject: String,
-    /// What is wrong.
+    /// A description of the problem.
     pub text: String,
-    /// What helps; empty where the text says it.
+    /// How to fix it. Empty if `text` includes the remedy.
     pub remedy: String,
-    /// Since when; 0 = not known.
+    /// When it began; 0 if unknown.
     pub since: UnixMillis,
-    /// Whose policy says who is told; none: everybody is.
+    /// The source whose policy selects the notification channels; `None` for all channels.
     pub source: Option<SourceRef>,
-    /// Something that is promised does not hold: data is not protected, or not whole. Others are to be known in time.
+    /// Whether the problem is critical: data is unprotected or damaged. Other concerns are advance warnings.
     pub is_broken: bool,
-    /// Nothing to write to somebody for: who looks sees it.
+    /// Whether the problem is only informational: it is shown, but by default not alerted.
     pub is_quiet: bool,
 }
 
@@ -86,7 +86,7 @@ impl Concern {
         }
     }
 
-    /// How urgent it is.
+    /// The severity that follows from `is_broken` and `is_quiet`.
     #[must_use]
     pub fn severity(&self) -> Severity {
         match (self.is_broken, self.is_quiet) {
@@ -96,6 +96,7 @@ impl Concern {
         }
     }
 
+    /// Marks the concern as critical.
     fn broken(mut self) -> Self {
         self.is_broken = true;
         self
@@ -126,39 +127,39 @@ impl fmt::Display for Concern {
     }
 }
 
-/// How many there are of what.
+/// Summary figures of the cluster.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Counts {
-    /// Hosts that have joined.
+    /// Agents that have joined.
     pub agents: u64,
-    /// Sources.
+    /// All sources.
     pub sources: u64,
     /// Sources without any snapshot.
     pub unprotected: u64,
     /// Sources with a restorable snapshot that are not overdue.
     pub in_time: u64,
-    /// Sources that have none although it is time.
+    /// Sources whose backup is overdue.
     pub late: u64,
-    /// Sources for which nobody plans.
+    /// Sources without a schedule.
     pub unplanned: u64,
     /// Visible snapshots.
     pub snapshots: u64,
-    /// Jobs that failed within a day.
+    /// Jobs of the last day that failed.
     pub failed_last_day: u64,
-    /// The source whose newest snapshot is the oldest, and when that was finished.
+    /// The source whose newest snapshot is the oldest, and when that snapshot finished.
     pub oldest: Option<(SourceRef, UnixMillis)>,
-    /// When a snapshot was last restored as a test; 0 = never.
+    /// When a snapshot was last restored as a test; 0 if never.
     pub tested_at: UnixMillis,
-    /// When all stored data had been read again; 0 = never yet.
+    /// When the last full scrub of stored data finished; 0 if never.
     pub scrubbed_at: UnixMillis,
 }
 
-/// The verdict on one source.
+/// The protection status of one source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceHealth {
     /// Whether it is protected.
     pub state: Protection,
-    /// Why not.
+    /// Why it is not protected.
     pub reason: String,
     /// False while no agent reports on its journal, so that problems there are invisible.
     pub is_observed: bool,
@@ -166,28 +167,28 @@ pub struct SourceHealth {
     pub restorable_at: Option<UnixMillis>,
 }
 
-/// One look at everything.
+/// The result of one health check.
 #[derive(Debug, Default, Clone)]
 pub struct Report {
-    /// The verdict on each source.
+    /// The protection status of each source.
     pub sources: BTreeMap<SourceRef, SourceHealth>,
     /// The evidence from test restores and copies, for each source that has backups and is not retired.
     pub(crate) proofs: BTreeMap<SourceRef, proof::Proof>,
-    /// The stores.
+    /// The status of the primary stores.
     pub stores: Vec<v1::StoreStatus>,
-    /// The stores that hold copies.
+    /// The status of the secondary stores.
     pub copies: Vec<v1::CopyStatus>,
-    /// How far 3-2-1-1-0 is met.
+    /// Which parts of the 3-2-1-1-0 backup rule are met.
     pub rule: Vec<v1::RulePart>,
-    /// Objects that were healed since the start.
+    /// The number of objects repaired since the controller started.
     pub healed: u64,
     /// The PostgreSQL standbys of connected agents.
     pub standbys: Vec<v1::StandbyStatus>,
-    /// Numbers.
+    /// Summary figures.
     pub counts: Counts,
-    /// What is wrong; what breaks a promise first.
+    /// All problems, critical ones first.
     pub concerns: Vec<Concern>,
-    /// How far each source with a journal could be recovered.
+    /// How far each source with a journal can be recovered.
     pub recoverable: Vec<v1::Recoverable>,
     /// The followed sources.
     pub streams: Vec<v1::SourceStream>,
@@ -237,37 +238,37 @@ impl Report {
     }
 }
 
-/// Everything that can be asked how it is.
+/// Handles to all components that a health check examines.
 #[derive(Clone)]
 pub struct Health {
-    /// What should be.
+    /// The catalog, which describes the expected state.
     pub catalog: Catalog,
-    /// The agents.
+    /// The connected agents.
     pub fleet: Arc<dyn Fleet>,
-    /// The stores.
+    /// The status of the primary stores.
     pub maintenance: Arc<dyn Maintenance>,
-    /// The copies.
+    /// The secondary stores.
     pub sites: Arc<Sites>,
-    /// The controller's own.
+    /// This controller's certificates.
     pub certificates: Arc<Certificates>,
-    /// The duties.
+    /// The status of the duties.
     pub board: Board,
-    /// The controllers.
+    /// This controller's cluster membership.
     pub member: Arc<LocalMember>,
-    /// The spans of journals, as far as they have been read.
+    /// The journal spans that have been read so far.
     pub spans: SpanCache,
 }
 
 impl Health {
-    /// Looks at everything.
+    /// Runs a health check of the whole cluster.
     ///
     /// # Errors
-    /// When the catalog cannot be read.
+    /// If the catalog cannot be read.
     pub async fn look(&self) -> Result<Report> {
         self.look_at(&Scope::all(&self.catalog.view())).await
     }
 
-    /// The part of the report that a client may see.
+    /// Runs a health check, and returns the part that a client with `scope` may see.
     pub(crate) async fn look_at(&self, scope: &Scope) -> Result<Report> {
         let view = self.catalog.read().await?;
         let now = self.catalog.now();
@@ -276,9 +277,9 @@ impl Health {
             ..Report::default()
         };
         let policies = Policies::read(&view)?;
-        for (name, why) in policies.broken() {
+        for (name, reason) in policies.broken() {
             let text =
-                format!("policy {name} is invalid, so its sources are not backed up automatically: {why}");
+                format!("policy {name} is invalid, so its sources are not backed up automatically: {reason}");
             let concern = Concern::new(format!("policy {name}"), "", text).broken();
             report.concerns.push(concern.helps("apply the policy again"));
         }
@@ -345,7 +346,7 @@ fn count_agents(view: &CatalogView, scope: &Scope, counts: &mut Counts) -> Resul
     }
 }
 
-/// Jobs of the last day that failed.
+/// Counts the failed jobs of the last day.
 fn failed_jobs(view: &CatalogView, scope: &Scope, now: UnixMillis) -> Result<u64> {
     let mut count = 0;
     for_jobs_of_last_day(view, now, |job| {

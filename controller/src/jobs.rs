@@ -1,4 +1,4 @@
-//! Jobs and the agents that carry them out, as the leader knows them beside the catalog.
+//! The leader's runtime handling of jobs: the agents' control streams, admission to job slots, and dispatch.
 
 mod admission;
 mod dispatch;

@@ -1,4 +1,5 @@
-//! What `/metrics` shows of a controller: of the catalog whenever it is asked, of stores and problems as it was looked last.
+//! The controller's Prometheus gauges. Catalog values are read on every scrape of `/metrics`; store and health values
+//! come from the last periodic health check.
 
 mod alerting;
 mod drills;
@@ -28,12 +29,12 @@ use prometheus_client::{
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// How often stores and problems are looked at.
+/// Interval between health checks.
 const LOOK: Duration = Duration::from_secs(30);
 
 type Labels = Vec<(&'static str, String)>;
 
-/// A gauge with its values; its name gets the prefix `holdfast_`.
+/// A gauge and its labelled values. Its name is exported with the prefix `holdfast_`.
 struct Gauge {
     name: &'static str,
     help: &'static str,
@@ -53,7 +54,7 @@ impl Gauge {
 struct Gauges {
     catalog: Catalog,
     fleet: Arc<dyn Fleet>,
-    /// None before the first look.
+    /// The last health report; `None` before the first check or after a failed one.
     report: Arc<Mutex<Option<Report>>>,
 }
 
@@ -118,13 +119,13 @@ impl Gauges {
     }
 }
 
-/// Each source says itself when it is overdue, so that one rule fits all.
+/// Per-source gauges. Each source exports its own overdue threshold, so that one alert rule covers all sources.
 fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
     let policies = Policies::read(view)?;
-    let (mut newest, mut whole, mut overdue, mut snapshots) =
+    let (mut newest, mut last_success, mut overdue, mut snapshots) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let mut anomalies = Vec::new();
-    let mut look = |source: &Source| -> Result<()> {
+    let mut add_source = |source: &Source| -> Result<()> {
         let labels = vec![("source", source.source.to_string())];
         snapshots.push((labels.clone(), source.snapshots));
         anomalies.push((
@@ -138,7 +139,7 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
             && let Some(at) = outlook.overdue_at
         {
             let since = outlook.saved_at.unwrap_or(source.created_at);
-            whole.push((labels.clone(), since / 1000));
+            last_success.push((labels.clone(), since / 1000));
             overdue.push((labels, at.saturating_sub(since) / 1000));
         }
         Ok(())
@@ -146,7 +147,7 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
     let mut after = None;
     loop {
         let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-        page.items.iter().try_for_each(&mut look)?;
+        page.items.iter().try_for_each(&mut add_source)?;
         after = page.next;
         if after.is_none() {
             break;
@@ -163,7 +164,7 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
             "source_last_success_timestamp_seconds",
             "Finish time of the newest restorable snapshot of a scheduled source, or the source's creation time \
              if it has none",
-            whole,
+            last_success,
         ),
         gauge(
             "source_overdue_seconds",
@@ -180,7 +181,7 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
 }
 
 fn of_report(report: &Report) -> Vec<Gauge> {
-    let of_stores = |value: fn(&holdfast_proto::v1::StoreStatus) -> u64| {
+    let per_store = |value: fn(&holdfast_proto::v1::StoreStatus) -> u64| {
         let stores = report.stores.iter();
         let labelled = stores.map(|store| {
             let labels = vec![("site", store.site.clone()), ("store", store.location.clone())];
@@ -189,7 +190,7 @@ fn of_report(report: &Report) -> Vec<Gauge> {
         labelled.collect::<Vec<_>>()
     };
     let gauge = |name, help, values| Gauge { name, help, values };
-    let of_archives = |value: fn(&holdfast_proto::v1::Recoverable) -> u64| {
+    let per_journal = |value: fn(&holdfast_proto::v1::Recoverable) -> u64| {
         let all = report.recoverable.iter();
         all.map(|found| (vec![("source", found.source.clone())], value(found)))
             .collect::<Vec<_>>()
@@ -223,32 +224,32 @@ fn of_report(report: &Report) -> Vec<Gauge> {
         gauge(
             "source_recoverable_timestamp_seconds",
             "Latest time to which a source with a journal can be recovered",
-            of_archives(|found| found.until / 1000),
+            per_journal(|found| found.until / 1000),
         ),
         gauge(
             "source_recovery_limited",
             "1 while new changes to a source with a journal are not becoming recoverable",
-            of_archives(|found| u64::from(!found.remedy.is_empty())),
+            per_journal(|found| u64::from(!found.remedy.is_empty())),
         ),
         gauge(
             "store_up",
             "1 while a store accepts new data",
-            of_stores(|store| u64::from(store.state == "ok")),
+            per_store(|store| u64::from(store.state == "ok")),
         ),
         gauge(
             "store_free_bytes",
             "Free space in a store",
-            of_stores(|store| store.free_bytes),
+            per_store(|store| store.free_bytes),
         ),
         gauge(
             "store_size_bytes",
             "Size of a store",
-            of_stores(|store| store.total_bytes),
+            per_store(|store| store.total_bytes),
         ),
         gauge(
             "store_reserve_bytes",
             "Free space below which a store refuses new data",
-            of_stores(|store| store.reserve_bytes),
+            per_store(|store| store.reserve_bytes),
         ),
     ]
 }
@@ -313,7 +314,7 @@ impl Collector for Gauges {
     }
 }
 
-/// Shows this controller's gauges.
+/// Registers this controller's gauges, and refreshes the health report until `stop` is cancelled.
 pub async fn show(metrics: Metrics, health: Health, stop: CancellationToken) {
     let report = Arc::default();
     let gauges = Gauges {
@@ -324,7 +325,7 @@ pub async fn show(metrics: Metrics, health: Health, stop: CancellationToken) {
     metrics.register(|registry| registry.register_collector(Box::new(gauges)));
     loop {
         match health.look().await {
-            Ok(looked) => *report.lock() = Some(looked),
+            Ok(latest) => *report.lock() = Some(latest),
             Err(error) => {
                 tracing::warn!(%error, "cannot collect store and health metrics");
                 *report.lock() = None;

@@ -8,27 +8,27 @@ use holdfast_core::{Name, SourceRef, UnixMillis};
 use holdfast_policy::{Policy, Priority, STANDARD, Schedule, Timetable};
 use std::collections::BTreeMap;
 
-/// Who made a policy that nobody applied.
+/// The timestamp that marks the built-in policy, which no operator has applied.
 const BUILT_IN: UnixMillis = 0;
 
-/// A policy that can be acted upon.
+/// A policy that has been parsed and validated.
 #[derive(Debug, Clone)]
 pub struct Compiled {
-    /// As it is kept.
+    /// The policy's catalog record.
     pub record: PolicyRecord,
-    /// Its settings.
+    /// The parsed settings.
     pub policy: Policy,
-    /// When runs begin.
+    /// When backups start.
     pub timetable: Timetable,
 }
 
 impl Compiled {
     pub(crate) fn new(record: PolicyRecord) -> Result<Self> {
-        let wrong = |why: String| Error::corrupt(format!("policy {}", record.name), why);
-        let policy = Policy::from_json(&record.document).map_err(|error| wrong(error.to_string()))?;
+        let corrupt = |reason: String| Error::corrupt(format!("policy {}", record.name), reason);
+        let policy = Policy::from_json(&record.document).map_err(|error| corrupt(error.to_string()))?;
         let timetable = policy
             .timetable(&record.time_zone)
-            .map_err(|error| wrong(error.to_string()))?;
+            .map_err(|error| corrupt(error.to_string()))?;
         Ok(Self {
             record,
             policy,
@@ -36,35 +36,35 @@ impl Compiled {
         })
     }
 
-    /// When backups are restored as a test; none when never.
+    /// The schedule of test restores, or `None` if there is none.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the schedule is invalid.
     pub fn tests(&self) -> Result<Option<Schedule>> {
         let tests = self.policy.tests(&self.record.time_zone);
         tests.map_err(|error| Error::corrupt(format!("policy {}", self.record.name), error.to_string()))
     }
 
-    /// Nobody applied it.
+    /// Whether this is the built-in standard policy, rather than one that an operator applied.
     #[must_use]
     pub fn is_built_in(&self) -> bool {
         self.record.created_at == BUILT_IN
     }
 }
 
-/// All policies by name, the standard among them.
+/// All policies by name, including the standard one.
 #[derive(Debug, Default)]
 pub struct Policies {
     good: BTreeMap<Name, Compiled>,
-    /// What cannot be acted upon, and why: a newer version wrote it, or its time zone is gone.
+    /// Unusable policies with the reason: a newer version wrote them, or their time zone no longer exists.
     broken: BTreeMap<Name, String>,
 }
 
 impl Policies {
-    /// Reads them. One that cannot be acted upon stands for nothing, and nothing takes its place.
+    /// Reads all policies. An unusable policy has no effect, and no other policy is substituted for it.
     ///
     /// # Errors
-    /// When the catalog cannot be read.
+    /// If the catalog cannot be read.
     pub fn read(view: &impl Queries) -> Result<Self> {
         let name: Name = STANDARD
             .parse()
@@ -96,12 +96,12 @@ impl Policies {
         Ok(all)
     }
 
-    /// Those that cannot be acted upon, and why.
+    /// The unusable policies, with the reasons.
     pub fn broken(&self) -> impl Iterator<Item = (&Name, &String)> {
         self.broken.iter()
     }
 
-    /// The policy of that name.
+    /// The usable policy with this name.
     #[must_use]
     pub fn get(&self, name: &Name) -> Option<&Compiled> {
         self.good.get(name)
@@ -113,20 +113,20 @@ impl Policies {
         Ok(policy.map(|policy| policy.policy.priority).unwrap_or_default())
     }
 
-    /// All of them by name.
+    /// The usable policies, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = &Compiled> {
         self.good.values()
     }
 }
 
-/// The time zone of this machine by name; UTC where it has none.
+/// The name of this machine's time zone, or UTC if it has no name.
 #[must_use]
 pub fn local_zone() -> String {
     let zone = jiff::tz::TimeZone::system();
     zone.iana_name().unwrap_or("UTC").to_owned()
 }
 
-/// The time zone of schedules that name none: the founder's in a cluster, otherwise this machine's.
+/// The time zone for schedules that specify none: the founding controller's in a cluster, otherwise this machine's.
 pub(crate) fn default_zone(view: &impl Queries) -> Result<String> {
     Ok(view.roster()?.map_or_else(local_zone, |roster| roster.time_zone))
 }

@@ -1,4 +1,4 @@
-//! The retention plan of a source: what goes, and why each other snapshot stays.
+//! Decides which snapshots of a source are deleted, and records why each of the others is retained.
 
 pub(crate) mod groups;
 pub mod retired;
@@ -25,40 +25,40 @@ use holdfast_policy::{
 use retired::day;
 use std::collections::{HashMap, HashSet};
 
-/// A snapshot of the plan.
+/// The retention decision for one snapshot.
 #[derive(Debug, Clone)]
 pub struct Fate {
     /// The snapshot.
     pub snapshot: Snapshot,
-    /// Why it stays; empty when it goes.
+    /// Reasons to retain the snapshot; empty if it is to be deleted.
     pub stays: Vec<String>,
 }
 
-/// What retention does with a source's snapshots.
+/// The retention decisions for all snapshots of a source.
 #[derive(Debug, Clone)]
 pub struct RetentionPlan {
-    /// Visible ones, newest first.
+    /// One decision per visible snapshot, newest first.
     pub fates: Vec<Fate>,
-    /// The state that it was made from; see `Queries::history_hash`.
+    /// Hash of the catalog state that the decisions are based on; see `Queries::history_hash`.
     pub history: [u8; 32],
 }
 
 impl RetentionPlan {
-    /// Those that go.
+    /// The snapshots to delete.
     pub fn going(&self) -> impl Iterator<Item = &Snapshot> {
-        let going = self.fates.iter().filter(|fate| fate.stays.is_empty());
-        going.map(|fate| &fate.snapshot)
+        let going = self.fates.iter().filter(|decision| decision.stays.is_empty());
+        going.map(|decision| &decision.snapshot)
     }
 }
 
-/// For so long nothing goes where packs are damaged.
+/// How long a damaged pack or journal page suspends deletion.
 const DAMAGE_MS: u64 = 30 * 24 * 3600 * 1000;
-/// A date that leapt by more than this may be wrong, and all that is dated by it.
+/// After a clock jump larger than this, the date and all timestamps derived from it may be wrong.
 const LEAP_MS: u64 = 7 * 24 * 3600 * 1000;
 /// On-change snapshots that are retained in addition to those that the rules select.
 const ON_CHANGE_LAST: u32 = 100;
 
-/// Why nothing of a source is deleted by any rule now.
+/// Returns the reason why all deletion by retention is currently suspended for a source, if it is.
 pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Result<Option<String>> {
     if let Some(leap) = view
         .clock_leap()?
@@ -74,19 +74,19 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
     };
     let plan = view.source_plan(&latest.source)?;
     if plan.is_some_and(|plan| plan.usual.surged_at > 0) {
-        let why =
+        let reason =
             "an unusually large share of the data changed between two backups: nothing is deleted for a week";
-        return Ok(Some(why.into()));
+        return Ok(Some(reason.into()));
     }
     let roots = view.damaged_roots(&latest.source)?;
-    // Without a time limit: the rules would keep this snapshot in place of an intact one.
+    // No time limit applies, because the rules would keep this snapshot in place of an intact one.
     if let Some(damage) = roots.iter().rfind(|damage| !damage.is_page) {
         return Ok(Some(format!(
             "snapshot {} is damaged: nothing is deleted until it is repaired or deleted",
             damage.id
         )));
     }
-    // A page cannot be deleted by hand, so it must be able to expire.
+    // A page cannot be deleted manually, so it must be able to expire.
     let now = view.catalog_time()?;
     if let Some(damage) = roots.iter().rfind(|damage| now < damage.noted_at + DAMAGE_MS) {
         return Ok(Some(format!(
@@ -95,7 +95,7 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
         )));
     }
     let damaged = view.damaged_packs(Some(latest.vault))?;
-    // What no backup has replaced by then never will be.
+    // Data that no backup has replaced within this time will never be replaced.
     let is_recent = |damage: &&PackDamage| now < damage.noted_at + DAMAGE_MS;
     let damaged = damaged.iter().filter(is_recent).count();
     Ok((damaged > 0).then(|| {
@@ -106,18 +106,18 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
     }))
 }
 
-/// Snapshots that lost most of the files which the ones before had, save those of a time in which that was meant: they take no place of
-/// older ones.
-pub fn lost(newest_first: &[Snapshot], meant: Option<(UnixMillis, UnixMillis)>) -> HashSet<SnapshotId> {
+/// Returns the snapshots that lack most of the files of their predecessors. They must not displace older snapshots.
+/// Snapshots from the `intended` period, in which the loss was deliberate, are excluded.
+pub fn lost(newest_first: &[Snapshot], intended: Option<(UnixMillis, UnixMillis)>) -> HashSet<SnapshotId> {
     let candidates: Vec<_> = (newest_first.iter())
-        .map(|snapshot| selection::recorded(snapshot, meant))
+        .map(|snapshot| selection::recorded(snapshot, intended))
         .collect();
     let all = newest_first.iter().zip(shrunk(&candidates, Measure::Files));
     all.filter_map(|(snapshot, is_lost)| is_lost.then_some(snapshot.id))
         .collect()
 }
 
-/// Makes the plan of one source.
+/// Decides which snapshots of a source to retain.
 ///
 /// # Errors
 /// When the catalog cannot be read.
@@ -130,7 +130,8 @@ pub fn retention(
     retention_releasing(view, source, policy, now, &HashSet::new())
 }
 
-/// The same if the groups' rules no longer retained the snapshots in `released`. All other snapshots of runs stay.
+/// Like `retention`, but assumes that the groups' rules no longer retain the snapshots in `released`. All other
+/// snapshots of group runs are retained.
 pub(super) fn retention_releasing(
     view: &impl Queries,
     source: &SourceRef,
@@ -138,7 +139,7 @@ pub(super) fn retention_releasing(
     now: Now,
     released: &HashSet<SnapshotId>,
 ) -> Result<RetentionPlan> {
-    // Before the snapshots: what changes meanwhile makes the plan void.
+    // Read the hash before the snapshots, so that any concurrent change invalidates the decisions.
     let history = view.history_hash(source)?;
     let mut visible: Vec<Snapshot> = Vec::new();
     let mut after = None;
@@ -159,12 +160,12 @@ pub(super) fn retention_releasing(
         .rules()
         .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
     let Some(rules) = rules.or((!released.is_empty()).then(Rules::default)) else {
-        let fates = visible.into_iter().map(|snapshot| Fate {
+        let decisions = visible.into_iter().map(|snapshot| Fate {
             snapshot,
             stays: vec!["the policy keeps everything".into()],
         });
         return Ok(RetentionPlan {
-            fates: fates.collect(),
+            fates: decisions.collect(),
             history,
         });
     };
@@ -174,11 +175,11 @@ pub(super) fn retention_releasing(
         .flat_map(Source::agents)
         .all(|agent| matches!(view.agent(agent), Ok(None)));
     let retirement = view.retirement(source)?;
-    let former = view
+    let former_host = view
         .last_retirement(&source.agent)?
-        .filter(|kept| !kept.is_over(now));
-    let waits = why_nothing_goes(view, &visible)?;
-    let takes_all = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
+        .filter(|retired| !retired.is_over(now));
+    let suspension = why_nothing_goes(view, &visible)?;
+    let covers_manual = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
     let mut runs = HashMap::new();
     for snapshot in &visible {
         let run = view.run_of_snapshot(snapshot.id)?.filter(|run| !run.is_expired);
@@ -186,26 +187,27 @@ pub(super) fn retention_releasing(
     }
     // Under another policy, a run could displace a snapshot and then expire sooner than that one would have.
     let shares_policy = view.scheduling_group(source)?.is_some();
-    let is_ruled = |snapshot: &Snapshot| {
+    let is_subject_to_rules = |snapshot: &Snapshot| {
         !snapshot.is_brought_back
             && match runs.get(&snapshot.id) {
-                Some(run) => shares_policy && (takes_all || run.requested_by.is_none()),
-                None => takes_all || snapshot.policy.is_some() || snapshot.is_on_change,
+                Some(run) => shares_policy && (covers_manual || run.requested_by.is_none()),
+                None => covers_manual || snapshot.policy.is_some() || snapshot.is_on_change,
             }
     };
     let suspects = anomalies::unaccepted_among(view, source, &visible)?;
     let incidents = anomalies::incidents(view, source)?;
     let losses = view.shortfall(source)?.losses;
-    let taken = |snapshot: &Snapshot| {
-        let took = match snapshot.started_at {
+    let to_candidate = |snapshot: &Snapshot| {
+        let duration = match snapshot.started_at {
             0 => 0,
             started_at => snapshot.finished_at.saturating_sub(started_at),
         };
         let lacks_files = suspects.contains_key(&snapshot.id)
             || losses.iter().any(|loss| loss.since <= snapshot.finished_at);
         Taken {
-            at: snapshot.finished_at - took,
-            counted: (snapshot.finished_counted > 0).then(|| snapshot.finished_counted.saturating_sub(took)),
+            at: snapshot.finished_at - duration,
+            counted: (snapshot.finished_counted > 0)
+                .then(|| snapshot.finished_counted.saturating_sub(duration)),
             is_whole: !snapshot.partial && !lacks_files,
         }
     };
@@ -213,9 +215,9 @@ pub(super) fn retention_releasing(
     let series = |is_on_change: bool, rules: Rules| {
         let members = visible
             .iter()
-            .filter(|snapshot| is_ruled(snapshot) && snapshot.is_on_change == is_on_change);
+            .filter(|snapshot| is_subject_to_rules(snapshot) && snapshot.is_on_change == is_on_change);
         plan(
-            &members.map(&taken).collect::<Vec<_>>(),
+            &members.map(&to_candidate).collect::<Vec<_>>(),
             &rules,
             policy.timetable.zone(),
         )
@@ -223,14 +225,14 @@ pub(super) fn retention_releasing(
     };
     let last = rules.last.max(ON_CHANGE_LAST);
     let (mut scheduled, mut on_change) = (series(false, rules), series(true, Rules { last, ..rules }));
-    let fates = visible.into_iter().map(|snapshot| {
-        let mut stays: Vec<String> = if is_retired && is_ruled(&snapshot) {
+    let decisions = visible.into_iter().map(|snapshot| {
+        let mut keep_reasons: Vec<String> = if is_retired && is_subject_to_rules(&snapshot) {
             match retirement {
-                Some(kept) if kept.is_over(now) => Vec::new(),
-                Some(kept) => vec![format!("its host was deleted: kept until {}", day(kept.until))],
+                Some(retired) if retired.is_over(now) => Vec::new(),
+                Some(retired) => vec![format!("its host was deleted: kept until {}", day(retired.until))],
                 None => vec!["its host was deleted: kept until deleted manually".into()],
             }
-        } else if is_ruled(&snapshot) {
+        } else if is_subject_to_rules(&snapshot) {
             let series = if snapshot.is_on_change {
                 &mut on_change
             } else {
@@ -247,39 +249,44 @@ pub(super) fn retention_releasing(
             vec!["manual backup".into()]
         };
         if let Some(run) = runs.get(&snapshot.id).filter(|_| !snapshot.is_brought_back) {
-            stays.clear();
+            keep_reasons.clear();
             if !released.contains(&snapshot.id) {
-                stays.push(format!("run {} of group {}", run.number, run.group));
+                keep_reasons.push(format!("run {} of group {}", run.number, run.group));
             }
         }
-        if let Some(kept) = former.filter(|kept| stays.is_empty() && snapshot.finished_at <= kept.at.date) {
-            let until = if kept.until == 0 {
+        if let Some(retired) =
+            former_host.filter(|retired| keep_reasons.is_empty() && snapshot.finished_at <= retired.at.date)
+        {
+            let until = if retired.until == 0 {
                 "deleted manually".into()
             } else {
-                day(kept.until)
+                day(retired.until)
             };
-            stays.push(format!("from an earlier host with this name: kept until {until}"));
+            keep_reasons.push(format!("from an earlier host with this name: kept until {until}"));
         }
         if let Some(loss) = losses
             .iter()
             .find(|loss| !is_retired && loss.last_copy == Some(snapshot.id))
         {
-            stays.push(format!("last copy of {:?}", loss.path));
+            keep_reasons.push(format!("last copy of {:?}", loss.path));
         }
         if !is_retired && incidents.iter().any(|found| found.last_good == Some(snapshot.id)) {
-            stays.push("last good snapshot before an anomaly".into());
+            keep_reasons.push("last good snapshot before an anomaly".into());
         }
-        if stays.is_empty() {
-            stays.extend(waits.clone());
+        if keep_reasons.is_empty() {
+            keep_reasons.extend(suspension.clone());
         }
         if snapshot.is_held(now) {
-            stays.push(format!("held: {}", snapshot.hold));
+            keep_reasons.push(format!("held: {}", snapshot.hold));
         }
-        Fate { snapshot, stays }
+        Fate {
+            snapshot,
+            stays: keep_reasons,
+        }
     });
-    let mut fates: Vec<Fate> = fates.collect();
+    let mut decisions: Vec<Fate> = decisions.collect();
     if !is_retired {
-        keep_selected(view, source, &mut fates, released)?;
+        keep_selected(view, source, &mut decisions, released)?;
     }
     if let Some(source) = view
         .source(source)?
@@ -289,16 +296,22 @@ pub(super) fn retention_releasing(
         let window = window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
         if source.has_stream_journal() {
             if let Some(window) = window {
-                streams::keep_bases(view, &source, &mut fates, window)?;
+                streams::keep_bases(view, &source, &mut decisions, window)?;
             }
-            return Ok(RetentionPlan { fates, history });
+            return Ok(RetentionPlan {
+                fates: decisions,
+                history,
+            });
         }
         if let Some(window) = window {
-            wal::keep_bases(&mut fates, window);
+            wal::keep_bases(&mut decisions, window);
         }
-        wal::keep_live_timelines(view, &source, &mut fates, window.unwrap_or(u64::MAX))?;
+        wal::keep_live_timelines(view, &source, &mut decisions, window.unwrap_or(u64::MAX))?;
     }
-    Ok(RetentionPlan { fates, history })
+    Ok(RetentionPlan {
+        fates: decisions,
+        history,
+    })
 }
 
 /// Retains the snapshots that a restore would select, where no rule does. The runs of a group expire as a whole.
@@ -308,15 +321,18 @@ fn keep_selected(
     newest_first: &mut [Fate],
     released: &HashSet<SnapshotId>,
 ) -> Result<()> {
-    let expires = |fate: &Fate| fate.stays.is_empty() && !released.contains(&fate.snapshot.id);
+    let expires = |decision: &Fate| decision.stays.is_empty() && !released.contains(&decision.snapshot.id);
     let Some(source) = view.source(source)?.filter(|_| newest_first.iter().any(expires)) else {
         return Ok(());
     };
-    let snapshots: Vec<Snapshot> = newest_first.iter().map(|fate| fate.snapshot.clone()).collect();
+    let snapshots: Vec<Snapshot> = newest_first
+        .iter()
+        .map(|decision| decision.snapshot.clone())
+        .collect();
     let selected = selection::in_use(view, &source, &snapshots)?;
-    for fate in newest_first {
-        if expires(fate) && selected.contains(&fate.snapshot.id) {
-            fate.stays.push("restores select it".into());
+    for decision in newest_first {
+        if expires(decision) && selected.contains(&decision.snapshot.id) {
+            decision.stays.push("restores select it".into());
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! What policies want of each source: the next run, and which snapshots stay. Read from the catalog whenever it is asked.
+//! Applies policies to sources: when the next backup runs, and which snapshots are retained. Everything is computed
+//! from the catalog on demand.
 
 mod adaptive;
 mod forecast;
@@ -15,31 +16,30 @@ pub use group_forecast::{GroupOutlook, group_obstacle, group_outlook, next_group
 use holdfast_core::Name;
 pub(crate) use members::{better_agent, connected_agent, serving_agent};
 
-
-/// Why a run that is due does not begin.
+/// Why a due backup has not started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Wait {
-    /// The host is off, or cannot reach the controller.
+    /// The agent's host is down or cannot reach the controller.
     #[error("agent {0} is not connected")]
     Away(Name),
-    /// Its last run, or one that somebody asked for, goes on.
+    /// The previous backup, or a manual one, is still running.
     #[error("its backup is running")]
     Running,
-    /// Two machines say that they are the host.
+    /// Two machines use the agent's identity.
     #[error("two hosts use the identity of agent {0}")]
     Double(Name),
-    /// The collector needs a moment without backups.
+    /// An exclusive garbage collection blocks backups.
     #[error("garbage collection is running")]
     Collecting,
-    /// Others are first.
+    /// The limit of concurrent scheduled backups has been reached.
     #[error("the limit of {0} concurrent scheduled backups has been reached")]
     Queue(usize),
 }
 
-/// Who would back the source up now.
+/// Returns the agent that would back up the source now.
 ///
 /// # Errors
-/// Why nobody can.
+/// The reason why no agent can.
 pub fn who(source: &Source, fleet: &dyn Fleet) -> std::result::Result<Name, Wait> {
     let Some(agent) = serving_agent(source, fleet) else {
         return Err(Wait::Away(source.source.agent.clone()));

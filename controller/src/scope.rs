@@ -1,4 +1,5 @@
-//! The vaults that a client may see. To a limited user, everything in other vaults appears not to exist.
+//! Restricts a client to the vaults that it may see. To a limited user, everything in other vaults appears not to
+//! exist.
 
 use crate::{
     catalog::{Actor, CatalogView, Page, Queries as _, access::AccessQueries as _},
@@ -28,12 +29,12 @@ pub(crate) fn actor_of(identity: &Identity) -> Actor {
 /// A client's view of the catalog.
 pub(crate) struct Scope {
     view: CatalogView,
-    /// Empty for all vaults.
+    /// The visible vaults; empty means all vaults.
     vaults: BTreeSet<VaultId>,
 }
 
 impl Scope {
-    /// All vaults.
+    /// A scope that includes all vaults.
     pub fn all(view: &CatalogView) -> Self {
         Self {
             view: view.clone(),
@@ -100,13 +101,13 @@ impl Scope {
     }
 
     /// The error is the same whether the object is in another vault or does not exist.
-    fn check(&self, is_visible: bool, what: std::fmt::Arguments<'_>) -> Result<()> {
+    fn check(&self, is_visible: bool, object: std::fmt::Arguments<'_>) -> Result<()> {
         if is_visible || !self.is_limited() {
             return Ok(());
         }
         Err(Error::refused(
             ErrorKind::NotFound,
-            format!("there is no {what} in your vaults"),
+            format!("there is no {object} in your vaults"),
         ))
     }
 
@@ -117,10 +118,10 @@ impl Scope {
         if self.is_limited() {
             for record in self.view.policies()? {
                 let policy = Policy::from_json(&record.document).ok();
-                if let Some(first) = policy.and_then(|policy| policy.run_after)
-                    && !self.has_source(&first)?
+                if let Some(predecessor) = policy.and_then(|policy| policy.run_after)
+                    && !self.has_source(&predecessor)?
                 {
-                    hidden.push(first.to_string());
+                    hidden.push(predecessor.to_string());
                 }
             }
         }
@@ -142,7 +143,7 @@ pub(crate) fn visible_page<T>(
 ) -> Result<Page<T>> {
     let (mut items, mut next) = (Vec::new(), after.map(<[u8]>::to_vec));
     loop {
-        // Reading only the remainder means that a read which fills the page has no hidden record.
+        // Only the remainder is read, so a read that fills the page cannot contain a hidden record.
         let page = read(next.as_deref(), limit - items.len())?;
         for item in page.items {
             if is_visible(&item)? {

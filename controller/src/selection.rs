@@ -1,4 +1,5 @@
-//! Gathers what the catalog knows about snapshots for `holdfast_policy::selection`, which decides what is restored.
+//! Gathers the catalog's information about snapshots for `holdfast_policy::selection`, which decides which one is
+//! restored.
 
 use crate::{
     catalog::{
@@ -11,13 +12,13 @@ use holdfast_core::{SnapshotId, SourceRef, UnixMillis, VaultId};
 use holdfast_policy::selection::{Candidate, Counts, Measure, Rule, select};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most snapshots that a selection considers.
+/// Maximum number of snapshots that a selection considers.
 pub(crate) const CONSIDERED_MAX: usize = 1000;
 
 /// The findings about the snapshots of one source that are not part of their records.
 pub(crate) struct Facts {
     damaged_roots: BTreeSet<SnapshotId>,
-    /// When the last damaged pack of each vault was found. Later backups do not rely on it.
+    /// When the last damaged pack of each vault was found. Backups that started later do not rely on that pack.
     pack_damage: BTreeMap<VaultId, UnixMillis>,
     accepted_loss: Option<(UnixMillis, UnixMillis)>,
     /// When the oldest anomaly that still needs a decision began.
@@ -65,7 +66,8 @@ impl Facts {
     }
 }
 
-/// What a snapshot's own record says. `accepted_loss` is the period in which its source was emptied on purpose.
+/// Builds a candidate from the snapshot's own record alone. `accepted_loss` is the period in which its source was
+/// emptied on purpose.
 pub(crate) fn recorded(snapshot: &Snapshot, accepted_loss: Option<(UnixMillis, UnixMillis)>) -> Candidate {
     let stats = &snapshot.stats;
     Candidate {
@@ -107,8 +109,8 @@ pub(crate) fn history(
     Ok(found)
 }
 
-/// The selection among the snapshots for which `fits` holds, for callers that ask often. It usually reads one snapshot,
-/// because it relies on the recorded anomalies instead of comparing sizes.
+/// Selects among the snapshots for which `fits` holds. This variant is cheap: it usually reads one snapshot, because it
+/// relies on the recorded anomalies instead of comparing sizes.
 pub(crate) fn newest_intact(
     view: &impl Queries,
     source: &SourceRef,

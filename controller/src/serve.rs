@@ -1,4 +1,5 @@
-//! A controller from its configuration to its end: state, node, store, index, services, tasks.
+//! Runs a controller from start to shutdown: opens its state, Raft node, store and index, and starts its services and
+//! background tasks.
 
 use crate::{
     api::{
@@ -51,10 +52,10 @@ use tokio::signal::unix::Signal;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-/// Serves until SIGTERM, with the configuration that was read from a file.
+/// Serves until SIGTERM. `config` is the configuration that was read from `path`.
 ///
 /// # Errors
-/// When state or configuration cannot be used.
+/// When the state or the configuration cannot be used.
 pub async fn run(config: Config, path: &Path) -> Result<()> {
     let reload = shutdown::on_reload().map_err(lift)?;
     let guard = telemetry::init_service(&config.telemetry, "holdfast-controller").map_err(lift)?;
@@ -69,8 +70,8 @@ pub async fn run(config: Config, path: &Path) -> Result<()> {
     served
 }
 
-/// Each time a controller is told to read its settings again, it says which of them wait for a restart: none can change while it
-/// serves.
+/// On each reload signal, rereads the configuration and logs which settings need a restart. No setting can change while
+/// the controller runs.
 async fn compare_settings(mut reload: Signal, running: Config, path: PathBuf) {
     while reload.recv().await.is_some() {
         match Config::load(&path) {
@@ -121,7 +122,7 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
     served
 }
 
-/// Starts the services and background tasks of one tenure. They end with its runtime.
+/// Starts the services and background tasks of one tenure. They stop with the tenure's runtime.
 async fn assemble(
     member: &Arc<LocalMember>,
     catalog: &Catalog,
@@ -170,7 +171,7 @@ async fn assemble(
     .with_sites(Arc::clone(&sites))
     .with_pack_check(move |vault| Box::pin(Arc::clone(&presence).before_backup(checker.clone(), vault)));
     let gc = Gc::new(catalog.clone(), Arc::clone(&store), Arc::clone(&index));
-    // Backups are refused until a collection that a crash broke off has ended.
+    // Finish a garbage collection that a crash interrupted, because backups are refused until it ends.
     gc.resume().await?;
     // With other members, the catalog cannot be older than the store, and missing packs are copied from them. After a
     // forced failover, an import adds what only the store has.
@@ -181,18 +182,18 @@ async fn assemble(
     gc.check_after_forced_failover().await?;
     let collect = Collect::new(gc.clone());
     let scrub = Scrub::new(verify.clone());
-    let copies = Copies::new(catalog.clone(), Arc::clone(&store));
-    // Before the duties begin. It is tried again with each copy, whose failure `status` tells.
-    if let Err(error) = copies.detect_rollback().await {
+    let catalog_backups = Copies::new(catalog.clone(), Arc::clone(&store));
+    // This must precede the duties. It is retried with each catalog backup, and `status` reports when that fails.
+    if let Err(error) = catalog_backups.detect_rollback().await {
         tracing::warn!(%error, "cannot compare the catalog with its copies");
     }
-    // After the comparison, because an import adds audit records.
+    // This must follow the comparison, because an import adds audit records.
     if is_alone {
-        copies.import_newer_keys().await?;
+        catalog_backups.import_newer_keys().await?;
     }
     let upkeep = Upkeep {
         sites: Arc::clone(&sites),
-        copies: Arc::clone(&copies),
+        copies: Arc::clone(&catalog_backups),
         catalog: catalog.clone(),
         store: Arc::clone(&store),
         index,
@@ -265,18 +266,18 @@ async fn assemble(
     tokio::spawn(lose_jobs_without_agent(catalog.clone(), hub, stop.clone()));
     tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone()));
     tokio::spawn(ingest.give_up_broken(stop.clone()));
-    tokio::spawn(copies.keep(stop.clone()));
+    tokio::spawn(catalog_backups.keep(stop.clone()));
     tokio::spawn(sites.run(verify.clone(), stop.clone()));
     tokio::spawn(verify.examine_suspected(stop.clone()));
 
     for duty in duties {
-        let carried = carry_out(duty, catalog.clone(), board.clone(), stop.clone());
-        tokio::spawn(carried);
+        let duty_task = carry_out(duty, catalog.clone(), board.clone(), stop.clone());
+        tokio::spawn(duty_task);
     }
     Ok(routes)
 }
 
-/// Keeps a second process off the same state; the kernel frees it when this one ends, however.
+/// Locks the state against a second process. The kernel releases the lock when this process exits for any reason.
 fn lock(path: &Path) -> Result<OwnedFd> {
     let file = File::options()
         .create(true)

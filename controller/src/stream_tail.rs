@@ -35,26 +35,27 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// The directory, in the data directory, that records which tails belong to this catalog.
 const CLAIM_DIR: &str = "stream-tails";
-/// Most tails of one controller.
+/// Maximum number of stream tails on one controller.
 const TAILS_MAX: usize = 4096;
-/// An operation on a whole file holds up to this many copies of it.
+/// An operation on an entire file holds up to this many copies of it in memory.
 const COPIES: u64 = 3;
-/// The memory of one [`Budget`], in MiB.
+/// The memory of one [`MemoryBudget`], in MiB.
 const BUDGET_MIB: u64 = 4 * (limits::STREAM_TAIL_MAX as u64 >> 20);
 
-/// Sorts the tails of one journal together. It has several only if its agent has changed vaults.
+/// The map key of a tail, which sorts the tails of one journal together. A journal has several only if its agent has
+/// changed vaults.
 type Key = (SourceRef, u64, VaultId);
 
-/// The tails of this controller. They outlive tenures.
+/// The stream tails of this controller. They outlive tenures.
 pub(crate) struct StreamTails {
     store: PathBuf,
     claims: PathBuf,
     tails: Mutex<BTreeMap<Key, Arc<Tail>>>,
-    /// For rewrites and copies between members.
+    /// The budget for rewrites and for copies between members.
     pub internal: Budget,
-    /// For clients, so that a slow one does not delay the rest.
+    /// A separate budget for clients, so that a slow client does not delay internal work.
     pub readers: Budget,
-    /// Starts trimming at once.
+    /// Wakes the trimming task.
     pub wake: Notify,
 }
 
@@ -111,7 +112,7 @@ impl StreamTails {
         self.tails.lock().values().any(|tail| tail.is_damaged())
     }
 
-    /// Reads only memory.
+    /// Summarises the tail of a journal, without disk I/O.
     pub(crate) fn summary(&self, source: &SourceRef, generation: u64) -> Option<TailSummary> {
         let bound = |byte| (source.clone(), generation, VaultId([byte; 16]));
         let tails = self.tails.lock();
@@ -129,7 +130,7 @@ impl StreamTails {
     }
 }
 
-/// Bounds the memory of operations on whole files.
+/// Bounds the memory used by operations on entire files.
 pub(crate) struct Budget(Arc<Semaphore>);
 
 impl Budget {
@@ -149,7 +150,7 @@ fn key(id: &TailId) -> Key {
     (id.source.clone(), id.generation, id.vault)
 }
 
-/// The tails that a directory names.
+/// The IDs of the tails that have a file in `dir`.
 fn list(dir: &Path) -> Result<BTreeSet<TailId>> {
     let failed = |error| Error::io("list", dir, error);
     let entries = match std::fs::read_dir(dir) {

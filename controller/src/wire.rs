@@ -1,4 +1,4 @@
-//! Catalog records to wire messages and back; nothing else knows both.
+//! Converts catalog records to wire messages and back. No other module knows both representations.
 
 mod action;
 mod cluster_restore;
@@ -34,22 +34,22 @@ use holdfast_core::{ErrorKind, HostLimits, IdError, NameError, SourceRef, count_
 use holdfast_net::host_limits;
 use holdfast_proto::v1;
 
-/// The longest text of a duration.
+/// Maximum length of a duration in text form.
 const DURATION_TEXT_MAX: usize = 64;
-/// Most roots or exclude patterns of a source. An agent matches every pattern against every name.
+/// Maximum number of roots or exclude patterns of a source. An agent matches every pattern against every name.
 const FILES_LIST_MAX: usize = 4096;
 
-/// Longest text of a finding, in characters: a command with long paths.
+/// Maximum length of a finding's text, in characters; enough for a command with long paths.
 const FINDING_TEXT_MAX: usize = 600;
-/// Longest text that an agent may say of limits, in characters.
+/// Maximum length of a text that an agent reports about limits, in characters.
 const LIMIT_TEXT_MAX: usize = 200;
 
-/// A malformed part of a request.
-pub fn invalid(why: impl std::fmt::Display) -> Error {
-    Error::refused(ErrorKind::Invalid, why.to_string())
+/// The error for a malformed part of a request.
+pub fn invalid(reason: impl std::fmt::Display) -> Error {
+    Error::refused(ErrorKind::Invalid, reason.to_string())
 }
 
-/// A source's address out of a request.
+/// Parses a source reference from a request.
 ///
 /// # Errors
 /// `Invalid` when it is absent or malformed.
@@ -62,7 +62,7 @@ pub fn source_ref(wire: Option<&v1::SourceRef>) -> Result<SourceRef> {
     })
 }
 
-/// A source's address for the wire.
+/// Converts a source reference to its wire message.
 #[must_use]
 pub fn wire_ref(source: &SourceRef) -> v1::SourceRef {
     v1::SourceRef {
@@ -71,18 +71,19 @@ pub fn wire_ref(source: &SourceRef) -> v1::SourceRef {
     }
 }
 
-/// An id out of a request.
+/// Parses an ID from a request.
 ///
 /// # Errors
-/// `Invalid` when it has another length.
+/// `Invalid` when it has the wrong length.
 pub fn id<'a, T: TryFrom<&'a [u8], Error = IdError>>(bytes: &'a [u8]) -> Result<T> {
     T::try_from(bytes).map_err(invalid)
 }
 
-/// Settings of a source, with everything that would be refused by agents anyway; one of the two comes back.
+/// Parses a source's settings, and rejects those that agents would refuse anyway. Exactly one of the two results is
+/// `Some`.
 ///
 /// # Errors
-/// `Invalid` for none or both, for no roots or relative ones, for what is no name of a cluster.
+/// `Invalid` if neither or both are given, if the roots are missing or relative, or if the cluster name is not valid.
 pub fn source_spec(
     files: Option<v1::FilesSpec>,
     postgres: Option<v1::PostgresSpec>,
@@ -106,7 +107,7 @@ fn postgres_spec(wire: v1::PostgresSpec) -> Result<PostgresSpec> {
         members,
         streaming,
     } = wire;
-    let parsed = |member: &String| {
+    let parse_member = |member: &String| {
         member
             .parse()
             .map_err(|error: NameError| invalid(format!("spec.postgres.members: {error}")))
@@ -116,7 +117,7 @@ fn postgres_spec(wire: v1::PostgresSpec) -> Result<PostgresSpec> {
             .parse()
             .map_err(|error: NameError| invalid(format!("spec.postgres.cluster: {error}")))?,
         fast_checkpoint,
-        members: members.iter().map(parsed).collect::<Result<_>>()?,
+        members: members.iter().map(parse_member).collect::<Result<_>>()?,
         streaming: stream::streaming(&streaming)?,
     })
 }
@@ -154,7 +155,7 @@ fn files_spec(wire: v1::FilesSpec) -> Result<FilesSpec> {
     })
 }
 
-/// Settings for the wire.
+/// Converts the settings of a file source to their wire message.
 #[must_use]
 pub fn wire_files(spec: &FilesSpec) -> v1::FilesSpec {
     let FilesSpec {
@@ -171,7 +172,7 @@ pub fn wire_files(spec: &FilesSpec) -> v1::FilesSpec {
     }
 }
 
-/// Settings of a PostgreSQL source, for the wire.
+/// Converts the settings of a PostgreSQL source to their wire message.
 #[must_use]
 pub fn wire_postgres(spec: &PostgresSpec) -> v1::PostgresSpec {
     let PostgresSpec {
@@ -190,14 +191,14 @@ pub fn wire_postgres(spec: &PostgresSpec) -> v1::PostgresSpec {
 
 macro_rules! same_fields {
     ($($field:ident),* $(,)?) => {
-        /// Counts for the wire.
+        /// Converts a run's statistics to their wire message.
         #[must_use]
         pub fn wire_stats(stats: &RunStats) -> v1::RunStats {
             let RunStats { $($field),* } = *stats;
             v1::RunStats { $($field),* }
         }
 
-        /// Counts out of a request.
+        /// Reads a run's statistics from a request.
         #[must_use]
         pub fn run_stats(wire: Option<v1::RunStats>) -> RunStats {
             let v1::RunStats { $($field),* } = wire.unwrap_or_default();
@@ -224,7 +225,7 @@ same_fields!(
     packs,
 );
 
-/// A snapshot for the wire.
+/// Converts a snapshot to its wire message.
 #[must_use]
 pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
     let problems = |problems: &[Problem]| {
@@ -243,7 +244,8 @@ pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
         root_len: snapshot.root_len,
         started_at: snapshot.started_at,
         finished_at: snapshot.finished_at,
-        // A run counts its roots at least. Of a snapshot that was taken back from the store only its agent knew.
+        // A run counts at least its roots, so all-zero statistics mean a snapshot imported from the store. Only its
+        // agent knew them.
         stats: (snapshot.stats != RunStats::default()).then(|| wire_stats(&snapshot.stats)),
         partial: snapshot.partial,
         state: match snapshot.state {
@@ -275,15 +277,15 @@ pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
     }
 }
 
-/// Limits out of a request.
+/// Parses a source's limits from a request.
 ///
 /// # Errors
-/// `Invalid` for what is beyond its bounds.
+/// `Invalid` for a value that is out of range.
 pub fn source_limits(wire: Option<v1::Limits>) -> Result<HostLimits> {
-    host_limits::from_wire(wire).map_err(|why| invalid(format!("limits: {why}")))
+    host_limits::from_wire(wire).map_err(|reason| invalid(format!("limits: {reason}")))
 }
 
-/// What an agent says of the limits that a job runs under; none when it says nothing that can be understood.
+/// Parses the limits that an agent reports for a job; `None` if they are absent or invalid.
 #[must_use]
 pub fn limits_in_force(wire: Option<v1::LimitsInForce>) -> Option<LimitsInForce> {
     let v1::LimitsInForce {
@@ -297,7 +299,7 @@ pub fn limits_in_force(wire: Option<v1::LimitsInForce>) -> Option<LimitsInForce>
         io_priority,
         warnings,
     } = wire?;
-    let short = |text: String| text.chars().take(LIMIT_TEXT_MAX).collect();
+    let truncate = |text: String| text.chars().take(LIMIT_TEXT_MAX).collect();
     Some(LimitsInForce {
         asked: source_limits(asked).ok()?,
         bandwidth,
@@ -305,17 +307,17 @@ pub fn limits_in_force(wire: Option<v1::LimitsInForce>) -> Option<LimitsInForce>
         threads,
         nice,
         cpu_weight,
-        io_class: short(io_class),
+        io_class: truncate(io_class),
         io_priority,
         warnings: warnings
             .into_iter()
             .take(limits::LIMIT_WARNINGS_MAX)
-            .map(short)
+            .map(truncate)
             .collect(),
     })
 }
 
-/// Limits in force, for the wire.
+/// Converts a job's effective limits to their wire message.
 #[must_use]
 pub fn wire_limits_in_force(limits: &LimitsInForce) -> v1::LimitsInForce {
     let LimitsInForce {
@@ -342,10 +344,10 @@ pub fn wire_limits_in_force(limits: &LimitsInForce) -> v1::LimitsInForce {
     }
 }
 
-/// A job for the wire, with how it goes on as far as that is known.
+/// Converts a job to its wire message, using its progress if that is known.
 #[must_use]
 pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
-    let restores = match &job.work {
+    let restored_snapshot = match &job.work {
         JobWork::Action(spec) => spec.action.snapshot(),
         JobWork::Restore(spec) => Some(spec.snapshot),
         JobWork::TestRestore(spec) => Some(spec.snapshot),
@@ -364,7 +366,7 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
         JobWork::DrillCleanup(_) => "drill-cleanup",
     };
     let outcome = job.outcome.as_ref();
-    let snapshot = outcome.and_then(|outcome| outcome.snapshot).or(restores);
+    let snapshot = outcome.and_then(|outcome| outcome.snapshot).or(restored_snapshot);
     v1::Job {
         id: job.id.as_bytes().to_vec().into(),
         kind: kind.into(),
@@ -406,23 +408,35 @@ fn job_error(job: &Job, outcome: &JobOutcome) -> String {
 }
 
 fn wire_finding(finding: &CheckFinding) -> v1::CheckFinding {
-    let CheckFinding { what, why, fix } = finding.clone();
-    v1::CheckFinding { what, why, fix }
-}
-
-/// A finding as an agent says it, cut to bounds.
-#[must_use]
-pub fn check_finding(wire: v1::CheckFinding) -> CheckFinding {
-    let short = |text| text_max(text, FINDING_TEXT_MAX);
-    let v1::CheckFinding { what, why, fix } = wire;
-    CheckFinding {
-        what: short(what),
-        why: short(why),
-        fix: short(fix),
+    let CheckFinding {
+        what,
+        why: reason,
+        fix,
+    } = finding.clone();
+    v1::CheckFinding {
+        what,
+        why: reason,
+        fix,
     }
 }
 
-/// A text's beginning, of at most that many characters.
+/// Converts a finding that an agent reports, truncating its texts.
+#[must_use]
+pub fn check_finding(wire: v1::CheckFinding) -> CheckFinding {
+    let truncate = |text| text_max(text, FINDING_TEXT_MAX);
+    let v1::CheckFinding {
+        what,
+        why: reason,
+        fix,
+    } = wire;
+    CheckFinding {
+        what: truncate(what),
+        why: truncate(reason),
+        fix: truncate(fix),
+    }
+}
+
+/// Truncates a text to at most `max` characters.
 fn text_max(text: String, max: usize) -> String {
     match text.char_indices().nth(max) {
         Some((end, _)) => text[..end].to_owned(),
@@ -430,7 +444,7 @@ fn text_max(text: String, max: usize) -> String {
     }
 }
 
-/// A source for the wire.
+/// Converts a source to its wire message.
 #[must_use]
 pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::Source {
     v1::Source {
@@ -459,7 +473,7 @@ pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::
     }
 }
 
-/// An agent for the wire; whether it is connected is not the catalog's to know.
+/// Converts an agent to its wire message. The caller supplies the connection state, which the catalog does not hold.
 #[must_use]
 pub fn wire_agent(agent: &Agent, vault_name: String, connected: bool, last_seen_at: u64) -> v1::Agent {
     v1::Agent {
@@ -481,7 +495,7 @@ pub fn wire_agent(agent: &Agent, vault_name: String, connected: bool, last_seen_
     }
 }
 
-/// An audit record for the wire.
+/// Converts an audit record to its wire message.
 #[must_use]
 pub fn wire_audit(record: &Audit) -> v1::AuditRecord {
     let Audit {

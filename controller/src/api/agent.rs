@@ -1,4 +1,4 @@
-//! AgentService: joining, renewal, and the control stream.
+//! `AgentService`: joining the cluster, certificate renewal, and the control stream.
 
 mod followed;
 mod keys;
@@ -36,31 +36,31 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-/// A stream whose first message does not come is ended.
+/// A control stream is closed if its hello message does not arrive within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Says no more than the catalog does of a token that was used or ended.
+/// The same message that the catalog gives for a used or expired token, so that it reveals nothing more.
 const NOT_VALID: &str = crate::catalog::apply::TOKEN_NOT_VALID;
-/// Longest text that an agent may say of itself, and most paths.
+/// Maximum length of a string that an agent reports, in characters. `ALLOW_MAX` limits the number of allowed paths.
 const TEXT_MAX: usize = 256;
 const ALLOW_MAX: usize = 256;
-/// The most hook sections of an agent that are compared with its sources.
+/// Maximum number of an agent's hook sections that are compared with its sources.
 const HOOKS_MAX: usize = 256;
-/// Most sources, and most alerts of one, in an agent's word on its queues.
+/// Maximum number of sources in a queue report. `ALERTS_MAX` limits the alerts per source.
 const QUEUES_MAX: usize = 256;
 const ALERTS_MAX: usize = 8;
 
-/// The service; one for all connections.
+/// The `AgentService` implementation, shared by all connections.
 #[derive(Clone)]
 pub struct Agents {
     /// This controller.
     pub member: Arc<LocalMember>,
     /// The catalog.
     pub catalog: Catalog,
-    /// The control streams.
+    /// The registry of agents' control streams.
     pub hub: Arc<Hub>,
-    /// Signs those of hosts.
+    /// Issues certificates to hosts.
     pub certificates: Arc<Certificates>,
-    /// Ends streams when the controller stops.
+    /// Cancelled when the controller stops, which closes the streams.
     pub stop: CancellationToken,
 }
 
@@ -103,6 +103,7 @@ impl AgentService for Agents {
 }
 
 impl Agents {
+    /// Consumes a join token and issues the host's certificate.
     async fn admit(&self, request: v1::JoinRequest) -> Result<v1::JoinResponse> {
         let v1::JoinRequest {
             join_auth,
@@ -122,7 +123,7 @@ impl Agents {
         let auth_hash = hash_join_auth(&join_auth);
         let token = self.catalog.read().await?.token(&auth_hash)?;
         let Some(token) = token.filter(|token| token.is_good(&name, self.catalog.now())) else {
-            // Anyone may call this: without a good token it costs neither a signature nor an entry and a sync.
+            // This call is unauthenticated, so an invalid token must not cost a signature, a log entry or a sync.
             return Err(Error::refused(ErrorKind::Unauthenticated, NOT_VALID));
         };
         let controller = controller.filter(|_| token.role == TokenRole::Controller);
@@ -138,7 +139,7 @@ impl Agents {
             Some(_) => self.member.introduce(&name).await?,
             None => Vec::new(),
         };
-        // A request that cannot be certified must not use the token up.
+        // Check the certificate request first, so that an invalid one does not consume the token.
         let probe = Identity {
             cluster: meta.cluster,
             role: Role::Agent,
@@ -199,7 +200,7 @@ impl Agents {
         self.certificates.issue(identity, csr)
     }
 
-    /// One control stream, to its end.
+    /// Serves one control stream until it closes.
     async fn serve(
         &self,
         identity: Arc<Identity>,
@@ -215,7 +216,7 @@ impl Agents {
         else {
             return Err(Status::invalid_argument("the first message must be a hello"));
         };
-        let (carried, boot_id) = (hello.jobs.clone(), hello.boot_id);
+        let (reported_jobs, boot_id) = (hello.jobs.clone(), hello.boot_id);
         if self.hub.is_double(&identity.name, boot_id).await {
             let agent = &identity.name;
             tracing::error!(%agent, "two hosts use this agent identity; neither receives jobs");
@@ -237,10 +238,10 @@ impl Agents {
         self.hub.set_automatic_tests(agent, has_automatic_tests);
         tracing::info!(%agent, "connected");
         self.welcome(&messages)?;
-        // Before any job is offered, so that an agent that missed a rotation starts with the new key.
+        // Send keys before any job is offered, so that an agent that missed a rotation starts with the new key.
         let mut keys = keys::KeyDelivery::new(&self.catalog, &self.hub, &identity);
         keys.send().map_err(|error| to_status(&error))?;
-        self.settle(agent, &carried)
+        self.settle(agent, &reported_jobs)
             .await
             .map_err(|error| to_status(&error))?;
         drop(messages);
@@ -267,7 +268,7 @@ impl Agents {
             .map_err(|_| Status::unavailable("the stream was closed"))
     }
 
-    /// Notes what an agent says of itself, if it is news.
+    /// Records the agent's version, keys and allowed paths in the catalog, if they have changed.
     async fn learn(&self, identity: &Identity, hello: AgentHello) -> Result<()> {
         let AgentHello {
             version,
@@ -287,14 +288,14 @@ impl Agents {
             .map(|path| path.chars().take(TEXT_MAX).collect())
             .collect();
         let known = self.catalog.view().agent(&identity.name)?;
-        let is_news = known.is_none_or(|known| {
+        let has_changed = known.is_none_or(|known| {
             known.version != version
                 || known.signing_key != signing_key
                 || known.sealing_key != sealing_key
                 || known.keys_mac != keys_mac
                 || known.allow != allow
         });
-        if !is_news {
+        if !has_changed {
             return Ok(());
         }
         let command = Command::AgentHello {
@@ -312,26 +313,27 @@ impl Agents {
         Ok(())
     }
 
-    /// Brings the catalog's belief about an agent's jobs in line with what the agent carries.
-    async fn settle(&self, agent: &Name, carried: &[bytes::Bytes]) -> Result<()> {
+    /// Reconciles the agent's active jobs in the catalog with the jobs that the agent reports as running.
+    async fn settle(&self, agent: &Name, reported_jobs: &[bytes::Bytes]) -> Result<()> {
         let active = self.catalog.view().active_jobs(Some(agent))?;
-        let held = crate::jobs::held_back(&self.catalog.view(), &active, self.catalog.now())?;
+        let held_back = crate::jobs::held_back(&self.catalog.view(), &active, self.catalog.now())?;
         for job in active {
             match job.state {
-                JobState::Running if !carried.iter().any(|id| id[..] == job.id.0) => {
+                JobState::Running if !reported_jobs.iter().any(|id| id[..] == job.id.0) => {
                     crate::jobs::lose(&self.catalog, &self.hub, &job, "its agent was restarted").await;
                 }
-                JobState::Queued if job.not_before > self.catalog.now() || held.contains(&job.id) => {}
+                JobState::Queued if job.not_before > self.catalog.now() || held_back.contains(&job.id) => {}
                 JobState::Queued | JobState::Offered => {
                     crate::jobs::offer(&self.catalog, &self.hub, &job).await?
                 }
                 _ => {}
             }
         }
-        // Jobs that were queued again just now, or wait for their next attempt, are offered by the dispatcher.
+        // The dispatcher offers the jobs that were just requeued or that are waiting for their next attempt.
         Ok(())
     }
 
+    /// Handles the agent's messages until the stream closes or is replaced, or the controller stops.
     async fn receive(
         &self,
         agent: &Name,
@@ -387,16 +389,20 @@ impl Agents {
     }
 
     async fn update(&self, agent: &Name, update: JobUpdate) -> Result<()> {
-        let JobUpdate { job, attempt, what } = update;
+        let JobUpdate {
+            job,
+            attempt,
+            what: event,
+        } = update;
         let id: JobId = crate::wire::id(&job)?;
-        let known = self.catalog.view().job(id)?.filter(|job| job.agent == *agent);
-        let Some(known) = known else {
+        let record = self.catalog.view().job(id)?.filter(|job| job.agent == *agent);
+        let Some(record) = record else {
             return Err(Error::refused(
                 ErrorKind::Denied,
                 format!("job {id} does not belong to this agent"),
             ));
         };
-        match what {
+        match event {
             Some(job_update::What::Accepted(true)) => {
                 let command = Command::StartJob { job: id, attempt };
                 let started = self
@@ -413,14 +419,14 @@ impl Agents {
                 self.hub.send(agent, body);
                 started.map(|_| ())
             }
-            Some(job_update::What::Progress(progress)) => self.progressed(&known, progress),
+            Some(job_update::What::Progress(progress)) => self.progressed(&record, progress),
             Some(job_update::What::Result(result)) => self.finish(agent, id, attempt, result).await,
             Some(job_update::What::Accepted(false)) | None => Ok(()),
         }
     }
 
-    /// Notes how a job goes on, and tells its agent again what it may not have heard: that the job was cancelled,
-    /// that its limits changed.
+    /// Records a job's progress. Also repeats notifications that the agent may have missed: a cancellation, or changed
+    /// limits.
     fn progressed(&self, job: &Job, progress: v1::JobProgress) -> Result<()> {
         if job.state.is_over() {
             self.hub.job_cancelled(job.id, &job.agent);
@@ -481,10 +487,10 @@ impl Agents {
     }
 }
 
-/// Longest timeline history in a report, in bytes: about 700 promotions.
+/// Maximum length of a timeline history in a report, in bytes: about 700 promotions.
 const HISTORY_MAX: usize = 16 << 10;
 
-/// What of a report is kept: agents may say anything.
+/// Truncates the lists and strings of a report, because agents are not trusted to limit them.
 fn bounded(mut report: v1::QueueReport) -> v1::QueueReport {
     report.queues.truncate(QUEUES_MAX);
     report.standbys.truncate(QUEUES_MAX);

@@ -18,17 +18,17 @@ const EXPIRY_CHECK: Duration = Duration::from_secs(1);
 /// The kinds of certificate that a service accepts. The rule for each call is narrower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Right {
-    /// Everything about the cluster: operators.
+    /// Managing the cluster, as operators do.
     Operate,
-    /// An agent about itself: control stream, renewal.
+    /// An agent's calls about itself: the control stream and certificate renewal.
     BeAgent,
-    /// Writing into the caller's own vault, under a session.
+    /// Writing into the caller's own vault, within a session.
     Write,
-    /// Reading blobs and roots: an agent of its own vault, an admin of any (still sealed).
+    /// Reading encrypted blobs and roots. An agent may read its own vault, and an administrator any vault.
     Read,
 }
 
-/// (right, roles that have it). Controllers have none of these: they speak to each other elsewhere.
+/// The roles that have each right. Controllers have none, because they call each other through other services.
 const RIGHTS: &[(Right, &[Role])] = &[
     (Right::Operate, &[Role::Admin, Role::User]),
     (Right::BeAgent, &[Role::Agent]),
@@ -36,10 +36,10 @@ const RIGHTS: &[(Right, &[Role])] = &[
     (Right::Read, &[Role::Agent, Role::Admin, Role::User]),
 ];
 
-/// Checks a right.
+/// Checks that `identity` has `right`.
 ///
 /// # Errors
-/// `Denied`, saying who may.
+/// `Denied`, naming the roles that have it.
 pub fn require(identity: &Identity, right: Right) -> Result<()> {
     let roles = RIGHTS
         .iter()
@@ -48,18 +48,18 @@ pub fn require(identity: &Identity, right: Right) -> Result<()> {
     if roles.contains(&identity.role) {
         return Ok(());
     }
-    let may: Vec<_> = roles.iter().map(|role| role.as_str()).collect();
+    let allowed: Vec<_> = roles.iter().map(|role| role.as_str()).collect();
     Err(Error::refused(
         ErrorKind::Denied,
         format!(
             "{} is not permitted to make this call; allowed roles: {}",
             identity.actor(),
-            may.join(" and ")
+            allowed.join(" and ")
         ),
     ))
 }
 
-/// Knows which certificates still count.
+/// Uses the catalog to decide whether a certificate is still valid.
 pub struct CatalogAuthorizer(pub CatalogView);
 
 impl Authorizer for CatalogAuthorizer {
@@ -112,10 +112,10 @@ impl CatalogAuthorizer {
     }
 }
 
-/// The vault that an agent may use.
+/// Returns the vault that an agent may use.
 ///
 /// # Errors
-/// `NotFound` when the agent is gone.
+/// `NotFound` if the agent does not exist.
 pub fn vault_of(view: &CatalogView, agent: &Name) -> Result<holdfast_core::VaultId> {
     let agent = view.agent(agent)?;
     agent
@@ -123,7 +123,8 @@ pub fn vault_of(view: &CatalogView, agent: &Name) -> Result<holdfast_core::Vault
         .ok_or_else(|| Error::refused(ErrorKind::NotFound, "unknown agent"))
 }
 
-/// Cuts connections whose identity no longer counts, whenever the catalog changed, until told to stop.
+/// Closes the connections of revoked identities after each catalog change, and those of expired users periodically.
+/// Runs until `stop` is cancelled.
 pub async fn cut_revoked(catalog: Catalog, server: ServerHandle, stop: CancellationToken) {
     let mut applied = catalog.subscribe();
     loop {
@@ -142,7 +143,7 @@ pub async fn cut_revoked(catalog: Catalog, server: ServerHandle, stop: Cancellat
     }
 }
 
-/// Shared by the server and everything that asks.
+/// Creates the authoriser that the server and other callers share.
 #[must_use]
 pub fn authorizer(catalog: &Catalog) -> Arc<dyn Authorizer> {
     Arc::new(CatalogAuthorizer(catalog.view()))

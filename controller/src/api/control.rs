@@ -1,4 +1,4 @@
-//! ControlService: what operators and automation ask.
+//! `ControlService`: the API for operators and automation.
 
 mod addresses;
 mod approvals;
@@ -45,7 +45,7 @@ use holdfast_proto::v1::{self, control_service_server::ControlService};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// The service; one for all connections.
+/// The `ControlService` implementation, shared by all connections.
 #[derive(Clone)]
 pub struct Control {
     pub(super) catalog: Catalog,
@@ -54,15 +54,15 @@ pub struct Control {
     /// This node's id and address.
     pub(super) node: (u64, String),
     pub(super) certificates: Arc<Certificates>,
-    /// How the leader's duties go.
+    /// The status of the leader's duties.
     pub(super) board: Board,
     pub(super) health: Health,
-    /// Over which people are told.
+    /// The notification channels.
     pub(super) channels: Channels,
 }
 
 impl Control {
-    /// The service over what it asks, for the node of that id and address.
+    /// Creates the service. `node` is this node's ID and address.
     #[must_use]
     pub fn new(health: Health, channels: Channels, node: (u64, String)) -> Self {
         Self {
@@ -82,21 +82,21 @@ impl Control {
         Scope::of(&self.catalog.view(), actor)
     }
 
-    /// The source that a request names, if the caller may see it.
+    /// Parses the source that a request names, and checks that the caller may see it.
     fn source_for(&self, actor: &Actor, source: Option<&v1::SourceRef>) -> Result<SourceRef> {
         let source = source_ref(source)?;
         self.scope(actor)?.check_source(&source)?;
         Ok(source)
     }
 
-    /// The same for an agent.
+    /// Parses an agent name, and checks that the caller may see the agent.
     fn agent_for(&self, actor: &Actor, name: &str) -> Result<Name> {
         let agent = name_of(name)?;
         self.scope(actor)?.check_agent(&agent)?;
         Ok(agent)
     }
 
-    /// The same for a snapshot.
+    /// Parses a snapshot ID, and checks that the caller may see the snapshot.
     fn snapshot_for(&self, actor: &Actor, snapshot: &[u8]) -> Result<SnapshotId> {
         let snapshot = id(snapshot)?;
         self.scope(actor)?.check_snapshot(snapshot)?;
@@ -153,8 +153,8 @@ impl Control {
             }
         };
         let vault: Option<VaultId> = if vault.is_empty() { None } else { Some(id(&vault)?) };
-        let longest = limits::TOKEN_TTL_MAX.as_millis();
-        if ttl_ms == 0 || u128::from(ttl_ms) > longest {
+        let max_ttl_ms = limits::TOKEN_TTL_MAX.as_millis();
+        if ttl_ms == 0 || u128::from(ttl_ms) > max_ttl_ms {
             return Err(invalid(format!(
                 "the maximum token lifetime is {} hours",
                 limits::TOKEN_TTL_MAX.as_secs() / 3600
@@ -242,8 +242,8 @@ impl Control {
         }
     }
 
-    /// Tells agents at once of limits that changed under their running jobs. One that is not reached now is told
-    /// when it next says how its job goes on.
+    /// Sends the source's new limits to the agents that are running its jobs. An agent that is unreachable now receives
+    /// them after its next progress report.
     fn tell_limits(&self, name: &SourceRef) -> Result<()> {
         let view = self.catalog.view();
         let Some(source) = view.source(name)? else {
@@ -275,7 +275,7 @@ impl Control {
             None => 0,
             Some(_) if keep_forever => 0,
             Some(_) if keep_until > 0 => keep_until,
-            Some(length) => self.catalog.now().saturating_add(length),
+            Some(retention_ms) => self.catalog.now().saturating_add(retention_ms),
         };
         let command = Command::DeleteAgent {
             agent,
@@ -367,7 +367,7 @@ impl Control {
         Ok(v1::GiveUpTailResponse {})
     }
 
-    /// A snapshot that may be restored.
+    /// Returns a snapshot that the caller may see and that is not deleted.
     async fn visible_snapshot(
         &self,
         actor: &Actor,
@@ -391,14 +391,14 @@ impl Control {
     }
 }
 
-/// The calling administrator or user. The server has already checked the call against `rules`.
+/// Returns the calling administrator or user. The server has already checked the call against `rules`.
 fn admin<T>(request: &Request<T>) -> Result<Actor, Status> {
     let identity = PeerIdentity::of(request)?;
     require(&identity, Right::Operate).map_err(|error| to_status(&error))?;
     Ok(actor_of(&identity))
 }
 
-/// The client's name for the request; absent for automation that does not care.
+/// Parses the client's optional request ID. Automation that does not need idempotent retries may omit it.
 pub(super) fn request_id_of(bytes: &[u8]) -> Result<Option<RequestId>> {
     if bytes.is_empty() {
         Ok(None)
@@ -420,8 +420,8 @@ fn unexpected(reply: &Reply) -> Error {
     )
 }
 
-/// The service's implementation: each listed call goes to the method of the same name above, with
-/// who calls. One macro around the whole, because `async_trait` does not look into macros.
+/// Implements `ControlService`. Each listed call is forwarded, with the calling actor, to the `Control` method of the
+/// same name. The macro generates the whole `impl`, because `async_trait` does not expand macros inside it.
 macro_rules! control_service {
     ($($method:ident: $request:ident -> $response:ident;)*) => {
         #[tonic::async_trait]

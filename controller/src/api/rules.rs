@@ -196,14 +196,14 @@ pub(super) fn check(identity: &Identity, user: Option<&User>, path: &str) -> Res
         );
         return Err(fault.with_hint("upgrade the older of the two programs"));
     };
-    let why = if !callers.include(identity.role, user.map(|user| user.spec.role)) {
+    let reason = if !callers.include(identity.role, user.map(|user| user.spec.role)) {
         callers.requirement()
     } else if *reach == AllVaults && user.is_some_and(|user| !user.spec.vaults.is_empty()) {
         "it requires access to all vaults"
     } else {
         return Ok(());
     };
-    let text = format!("{} is not permitted to call {method}: {why}", identity.actor());
+    let text = format!("{} is not permitted to call {method}: {reason}", identity.actor());
     Err(Fault::new(ErrorKind::Denied, text))
 }
 

@@ -29,7 +29,7 @@ const SERVICES: [&str; 5] = [
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the status is probed for a watcher.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest request; it contains only a name.
+/// Maximum size of a request, which contains only a name.
 const REQUEST_MAX: usize = 4 * 1024;
 
 /// Adds both services to the routes of a tenure.

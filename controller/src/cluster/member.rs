@@ -1,4 +1,4 @@
-//! This process as a member of its cluster: the parts and the state that outlive tenures.
+//! This process as a member of its cluster: the components and state that outlive a tenure as the active member.
 
 use super::{
     leadership::{
@@ -53,9 +53,9 @@ use tokio::{
 
 /// A leader that cannot confirm a read for this long has lost its quorum, or its disk is stalled.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(5);
-/// A voter whose catalog lags for this long is not merely busy.
+/// A voter whose catalog lags for this long is reported as having a problem, since load alone does not explain it.
 const BEHIND_MAX: Duration = Duration::from_secs(45);
-/// Problems that keep a member from serving.
+/// Problems that prevent a member from serving.
 pub(super) const STORE_FAILED: &str = "its store is not usable";
 pub(super) const CATCH_UP_FAILED: &str = "cannot update its copy of the data";
 pub(super) const LOG_DISK_FAILED: &str = "the disk of its Raft log is not usable";
@@ -66,7 +66,7 @@ pub(super) const ACTIVATION_FAILED: &str = "it could not start serving";
 pub struct LocalMember {
     pub(super) name: Name,
     pub(super) config: Config,
-    /// Not bound to a tenure.
+    /// A catalog handle that is not bound to a tenure.
     pub(super) catalog: Catalog,
     pub(super) log: LogStore,
     pub(super) machine: Machine,
@@ -76,17 +76,18 @@ pub struct LocalMember {
     pub(super) state: Mutex<State>,
     /// The directory version in the member file. Locked during a refresh.
     pub(super) saved_version: Mutex<u64>,
-    /// Takes client connections while this member is active.
+    /// The queue for client connections while this member is active.
     pub(super) clients: watch::Sender<Option<mpsc::Sender<std::net::TcpStream>>>,
-    /// The address of the other member that leads.
+    /// The leader's address, if another member leads.
     pub(super) leader_address: watch::Sender<Option<String>>,
-    /// One membership change at a time.
+    /// Serialises membership changes.
     pub(super) reconfiguring: tokio::sync::Mutex<()>,
-    /// Of the current or last tenure.
+    /// The stream mirror of the current or last tenure.
     pub(super) stream_mirror: Mutex<Option<Arc<StreamMirror>>>,
 }
 
-/// Held in memory, so that elections and reports work while the catalog is being replaced by a snapshot.
+/// The member's mutable state. It is held in memory, so that elections and reports work while the catalog is being
+/// replaced by a snapshot.
 #[derive(Default)]
 pub(super) struct State {
     pub roster: Option<Arc<Roster>>,
@@ -98,22 +99,22 @@ pub(super) struct State {
     pub transfer_to: Option<u64>,
     /// The member to which this one is handing over.
     pub successor: Option<u64>,
-    /// How often in a row this member has handed leadership back to the preferred site, and when it last did.
+    /// How many consecutive times this member has returned leadership to the preferred site, and when it last did.
     pub returns: Option<(u32, Instant)>,
-    /// Since when no member is known to be active.
+    /// Since when no member has been known to be active.
     pub inactive_since: Option<Instant>,
-    /// Since when the catalog lacks entries that the leader has confirmed.
+    /// Since when the catalog has lacked entries that the leader has confirmed.
     pub behind_since: Option<Instant>,
     /// Members whose catalog hash differed from this one's at the same index.
     pub diverged: BTreeSet<u64>,
-    /// Of the last successful test of the store.
+    /// The store's space at its last successful test.
     pub space: Option<StoreSpace>,
-    /// Of the current or last tenure.
+    /// The failure tolerance measured in the current or last tenure.
     pub tolerance: Option<ToleranceSample>,
     pub problems: BTreeMap<&'static str, String>,
 }
 
-/// The evidence that this member leads.
+/// The most recent confirmation that this member is the leader.
 #[derive(Clone, Copy)]
 pub(super) struct Leadership {
     pub term: u64,
@@ -136,12 +137,12 @@ impl LocalMember {
         self.peers.is_clustered()
     }
 
-    /// Whether this is a single controller or the only member, so that no other one has a newer catalog.
+    /// Whether this is a single controller or the only member, so that no other member can have a newer catalog.
     pub(crate) fn is_alone(&self) -> bool {
         self.peers.others().is_empty()
     }
 
-    /// Returns once this controller is part of a cluster.
+    /// Waits until this controller is part of a cluster.
     pub(super) async fn clustered(&self) {
         while !self.is_clustered() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -165,7 +166,7 @@ impl LocalMember {
         Arc::clone(&self.copy.index)
     }
 
-    /// This member's copy of a journal's stream tail; none if it has none. Reads only memory.
+    /// Summarises this member's copy of a journal's stream tail, if it has one. Performs no I/O.
     #[must_use]
     pub fn stream_tail(&self, source: &SourceRef, generation: Generation) -> Option<TailSummary> {
         self.copy.tails.summary(source, generation.0)
@@ -186,11 +187,11 @@ impl LocalMember {
         self.state.lock().roster.clone()
     }
 
-    /// Updates the cached state from the catalog, and the member file from the directory. Blocks on the disk.
+    /// Updates the cached state from the catalog, and the member file from the directory. Blocks on disk I/O.
     pub(super) fn refresh(&self) -> Result<()> {
         let mut saved_version = self.saved_version.lock();
         let view = self.catalog.view();
-        // Before the roster, so that an old roster is never taken for one of a new generation.
+        // Read before the roster, so that an old roster is never attributed to a new generation.
         let generation = split::generation(&view)?;
         let (applied, roster) = (view.hash(), view.roster()?);
         if let Some(roster) = &roster {
@@ -224,7 +225,7 @@ impl LocalMember {
     }
 
     /// Makes the certificate valid for every address at which clients can reach this member. That includes the other
-    /// members' addresses, because they relay connections without terminating TLS. Blocks on the disk.
+    /// members' addresses, because they relay connections without terminating TLS. Blocks on disk I/O.
     pub(crate) fn update_certificate(&self) {
         let Ok(certificates) = self.credentials.get() else {
             return;
@@ -271,7 +272,7 @@ impl LocalMember {
         })
     }
 
-    /// The term in which openraft considers this member the leader. It does so indefinitely while isolated.
+    /// The term in which openraft considers this member the leader. An isolated leader keeps that status indefinitely.
     pub(super) fn leader_term(&self) -> Option<u64> {
         self.catalog
             .leader()
@@ -291,17 +292,17 @@ impl LocalMember {
                 known.confirmed_at.elapsed() < UNCONFIRMED_MAX
                     || is_quorum(&self.voter_sets(), |id| id == self.id())
             }
-            // Elected just now.
+            // The member has just been elected.
             None => self.leader_term().is_some(),
         }
     }
 
-    /// Whether the other members should refrain from an election.
+    /// Whether this member is a working leader, so that the others should not start an election.
     pub(super) fn leads(&self) -> bool {
         self.is_confirmed_leader() && self.reaches_quorum() && self.state.lock().successor.is_none()
     }
 
-    /// A recent commit index of the cluster; none without a leader.
+    /// A recent commit index of the cluster; `None` without a leader.
     pub(super) fn confirmed_index(&self) -> Option<u64> {
         if self.leads() {
             self.leadership()?.confirmed_index
@@ -315,7 +316,7 @@ impl LocalMember {
     }
 
     pub(super) fn can_serve(&self) -> bool {
-        // As the leader, it would hide backups that the majority has acknowledged.
+        // As the leader, a diverged member would hide backups that the majority has acknowledged.
         if self.is_diverged(self.id()) {
             return false;
         }
@@ -357,7 +358,7 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Whether this member should hand over, because its store is full and enough others are not.
+    /// Whether this member should hand over leadership, because its store is full and enough others have free space.
     pub(super) fn is_too_full_to_lead(&self) -> bool {
         let is_full = self.state.lock().space.is_some_and(StoreSpace::is_full);
         is_full && self.yields_for_space(self.id())

@@ -42,7 +42,7 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 impl LocalMember {
-    /// The members that a joining controller must trust.
+    /// Returns the members that a joining controller must trust.
     pub(crate) async fn introduce(self: &Arc<Self>, applicant: &Name) -> Result<Vec<Peer>> {
         if self.is_clustered() {
             return Ok(self.peers.directory().peers);
@@ -52,19 +52,19 @@ impl LocalMember {
                 "{applicant} is the name of the first controller; create a token for another name"
             )));
         }
-        let _alone = self.reconfiguring.lock().await;
-        let own = Arc::clone(self);
+        let _guard = self.reconfiguring.lock().await;
+        let this = Arc::clone(self);
         blocking(move || {
-            own.peers
+            this.peers
                 .key
-                .save(&own.config.identity_dir.join(PEER_KEY_FILE))
+                .save(&this.config.identity_dir.join(PEER_KEY_FILE))
                 .map_err(lift)
         })
         .await?;
         Ok(vec![self.as_peer(self.config.address())?])
     }
 
-    /// This controller, at its configured address unless that is a wildcard.
+    /// Describes this controller as a peer, with its configured address, or `fallback` if that is a wildcard.
     fn as_peer(&self, fallback: &str) -> Result<Peer> {
         let mut address = with_port(self.config.address()).map_err(lift)?;
         if address
@@ -80,7 +80,7 @@ impl LocalMember {
         })
     }
 
-    /// Calls a member or an applicant.
+    /// Sends a request to a member or an applicant.
     pub(super) async fn ask<T: DeserializeOwned>(&self, name: &Name, request: Request) -> Result<T> {
         let view = self.catalog.view();
         let member = view
@@ -103,7 +103,7 @@ impl LocalMember {
         }))
     }
 
-    /// The certificate request for another controller's next issuing CA.
+    /// Fetches the certificate request for another controller's next issuing CA.
     pub(crate) async fn request_ca_of(&self, name: &Name) -> Result<Vec<u8>> {
         self.ask(name, Request::PrepareCa).await.map(ByteBuf::into_vec)
     }
@@ -127,7 +127,7 @@ impl LocalMember {
         (site, is_witness): (Option<Name>, bool),
         leader_address: &str,
     ) -> Result<()> {
-        let _alone = self.reconfiguring.lock().await;
+        let _guard = self.reconfiguring.lock().await;
         let roster = catalog.read().await?.roster()?;
         if let Some(known) = roster.as_ref().and_then(|roster| roster.named(&name)) {
             return match site.filter(|site| *site != known.site) {
@@ -217,8 +217,9 @@ impl LocalMember {
         .await
     }
 
-    /// Checks that an applicant reaches this member. The address of the only member is often outdated after a forced
-    /// failover, so it changes to the one that a first member would get, if the applicant reaches only that.
+    /// Checks that an applicant can reach this member. After a forced failover, the address of the only member is often
+    /// outdated. If the applicant reaches only the address that a founding member would get, the roster is changed to
+    /// that one.
     async fn check_reached(
         self: &Arc<Self>,
         catalog: &Catalog,
@@ -248,7 +249,7 @@ impl LocalMember {
         name: Name,
         allow_fewer_copies: bool,
     ) -> Result<()> {
-        let _alone = self.reconfiguring.lock().await;
+        let _guard = self.reconfiguring.lock().await;
         let mut roster = current_roster(catalog).await?;
         let id = check_removal(&roster, &name, allow_fewer_copies)?.id;
         roster.members.retain(|member| member.peer.id != id);
@@ -264,7 +265,7 @@ impl LocalMember {
                 "without {name}, too few members are reachable for a quorum; remove the unreachable ones first"
             )));
         }
-        // Raft first: the change may need the vote of the member that is leaving.
+        // Change Raft's membership first, because that may need the vote of the member that is leaving.
         self.align(&roster).await?;
         self.change(
             catalog,
@@ -313,6 +314,7 @@ impl LocalMember {
         Ok(target.name.clone())
     }
 
+    /// Proposes a roster change, and refreshes the cached state.
     pub(super) async fn change(
         self: &Arc<Self>,
         catalog: &Catalog,
@@ -320,8 +322,8 @@ impl LocalMember {
         change: RosterChange,
     ) -> Result<()> {
         catalog.propose(actor, None, Command::Roster(change)).await?;
-        let own = Arc::clone(self);
-        blocking(move || own.refresh()).await
+        let this = Arc::clone(self);
+        blocking(move || this.refresh()).await
     }
 
     /// Makes Raft's membership match a roster.
@@ -334,12 +336,13 @@ impl LocalMember {
             .filter(|peer| current.get_node(&peer.id).is_none())
             .map(|peer| (peer.id, BasicNode::new(&peer.address)))
             .collect();
-        let gone: BTreeSet<_> = current
+        let removed: BTreeSet<_> = current
             .nodes()
             .map(|(id, _)| *id)
             .filter(|id| roster.member(*id).is_none())
             .collect();
-        // Earlier entries were applied by earlier releases. A newcomer gets their result as a snapshot instead of replaying them.
+        // Entries from before the cluster was formed may have been applied by earlier releases. Purge them, so that a
+        // new member receives a snapshot instead of replaying them.
         if !new.is_empty()
             && metrics
                 .purged
@@ -353,7 +356,7 @@ impl LocalMember {
             (!new.is_empty()).then_some(ChangeMembers::AddNodes(new)),
             (*current.get_joint_config() != [roster.voters()])
                 .then(|| ChangeMembers::ReplaceAllVoters(roster.voters())),
-            (!gone.is_empty()).then_some(ChangeMembers::RemoveNodes(gone)),
+            (!removed.is_empty()).then_some(ChangeMembers::RemoveNodes(removed)),
         ];
         for change in changes.into_iter().flatten() {
             timeout(STALL_TIMEOUT, raft.change_membership(change, true))
@@ -370,7 +373,7 @@ pub(super) async fn keep_aligned(member: Arc<LocalMember>, catalog: Catalog) {
     member.clustered().await;
     loop {
         let step = async {
-            let _alone = member.reconfiguring.lock().await;
+            let _guard = member.reconfiguring.lock().await;
             let Some(roster) = catalog.view().roster()? else {
                 return Ok(());
             };
@@ -405,7 +408,8 @@ pub(super) async fn record_reports(member: Arc<LocalMember>, catalog: Catalog) {
                 continue;
             };
             let (event, change) = if member.peers.reverted.lock().contains(&id) && !known.is_failed {
-                // Otherwise the entry could not commit now, and would expel the member after it has been refilled.
+                // Require a quorum. Without one, the entry would commit later and expel the member after it has been
+                // refilled.
                 if catalog.read().await.is_err() {
                     continue;
                 }

@@ -70,7 +70,8 @@ impl PeerMirror {
         member.is_in_sync() || (!is_stalled && lag.is_some_and(|lag| lag <= NEARLY_LEVEL_BYTES))
     }
 
-    /// Sends to the members that are not holders yet, adds those that succeed, and returns the failures.
+    /// Sends the objects to the members that do not hold them yet, adds those that succeed to `holders`, and returns
+    /// the failures.
     async fn round(
         &self,
         roster: &Roster,

@@ -76,7 +76,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
     };
     let key_file = dir.join(PEER_KEY_FILE);
     let key = match &seed {
-        // Saved when the first other controller joins.
+        // The key is saved only when the first other controller joins.
         Some(meta) if !key_file.exists() => peer::generate(meta.cluster),
         _ => TlsIdentity::load(&key_file),
     };
@@ -185,13 +185,13 @@ async fn initialise(config: &Config, node: &Node, file: &mut MemberFile) -> Resu
     Ok(store)
 }
 
-/// A member that has lost its log or its store must not vote or count as a copy again. The only voter cannot be replaced,
-/// so it follows the procedures of a single controller.
+/// Opens an existing member's store, and fails if its log or store is missing. Such a member must not vote or count as
+/// a copy again. A sole voter cannot be replaced, so it follows the procedures of a single controller.
 fn reopen(config: &Config, node: &Node, file: &MemberFile, id: StoreId) -> Result<DirStore> {
     let (path, name) = (&config.served_store()?.path, &file.name);
-    let missing = |what: &str, path: &std::path::Path, remedy: &str| {
+    let missing = |component: &str, path: &std::path::Path, remedy: &str| {
         let text = format!(
-            "the {what} of member {name} is not in {}; mount its disk. If it is lost, {remedy}",
+            "the {component} of member {name} is not in {}; mount its disk. If it is lost, {remedy}",
             path.display()
         );
         Error::refused(ErrorKind::Unavailable, text)
@@ -282,7 +282,8 @@ pub(crate) async fn run(
     outcome
 }
 
-/// Idle on a single controller. None of these tasks ends unless it panics or Raft has stopped.
+/// Runs the background tasks of a cluster member; idle on a single controller. None of the tasks ends unless it panics
+/// or Raft has stopped.
 async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
     member.clustered().await;
     let mut tasks = JoinSet::new();
@@ -306,7 +307,7 @@ async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
     Err(Error::Internal("a cluster task stopped unexpectedly".into()))
 }
 
-/// Bytes of Raft log between snapshots; a variable lets tests see many of them.
+/// Bytes of Raft log between snapshots. Tests lower it with an environment variable, to get many snapshots.
 fn snapshot_log_bytes() -> u64 {
     std::env::var("HOLDFAST_SNAPSHOT_LOG_BYTES")
         .ok()

@@ -17,9 +17,9 @@ use prometheus_client::{
 };
 use std::{fmt, sync::Arc, time::Duration};
 
-/// A member's CA is reported this long before it expires.
+/// The expiry of a member's CA is reported this long in advance.
 const CA_NOTICE_MS: u64 = 30 * 24 * 3600 * 1000;
-/// Time for a reachable member to read its whole store.
+/// Timeout for a reachable member to read its whole store.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Whether a member can be relied on.
@@ -36,7 +36,7 @@ pub enum MemberState {
 }
 
 impl MemberState {
-    /// The name in JSON and on the wire.
+    /// Returns the name used in JSON and in the protocol.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -48,7 +48,7 @@ impl MemberState {
     }
 }
 
-/// One member. The figures of an unreachable one are from its last report.
+/// The status of one member. For an unreachable member, the figures are from its last report.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are documented at `holdfast.v1.Member`")]
 pub struct MemberStatus {
@@ -67,9 +67,9 @@ pub struct MemberStatus {
     pub missing_bytes: u64,
     pub log_sync_ms: u64,
     pub problems: Vec<String>,
-    /// It may have the only copy of backups that the catalog lacks.
+    /// Whether it may have the only copy of backups that the catalog lacks.
     pub has_lost_backups: bool,
-    /// Its catalog differs from the majority's, or from the leader's if there is no majority.
+    /// Whether its catalog differs from the majority's, or from the leader's if there is no majority.
     pub is_diverged: bool,
     pub space: Option<StoreSpace>,
     pub clock_offset_ms: Option<i64>,
@@ -171,7 +171,8 @@ impl LocalMember {
         }
     }
 
-    /// If a majority of the members differ from this one and agree with each other, this one is the outlier.
+    /// Whether a member's catalog has diverged. If a majority of the members differ from this one and agree with each
+    /// other, this one is the outlier.
     pub(super) fn is_diverged(&self, id: u64) -> bool {
         let (diverged, count) = (self.state.lock().diverged.clone(), self.peers.others().len() + 1);
         let members = diverged.iter().filter(|id| self.peers.get(**id).is_ok());
@@ -227,7 +228,7 @@ impl LocalMember {
         self.copy.state.lock().repaired
     }
 
-    /// Has every other member check and repair its store.
+    /// Asks every other member to check and repair its store.
     pub(crate) async fn verify_others(&self, read_data: bool) -> Vec<(Name, Result<ScanOutcome>)> {
         let Some(roster) = self.roster() else {
             return Vec::new();

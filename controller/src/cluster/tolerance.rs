@@ -1,4 +1,4 @@
-//! Which losses of members the cluster survives. Pure.
+//! Computes which losses of members the cluster survives. Performs no I/O.
 //!
 //! The members' reports are passed to the real election rule, as each candidate would see them after the loss.
 
@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-/// Agents that one message names.
+/// Maximum number of agents named in one message.
 const NAMES_MAX: usize = 5;
 
 /// What happens when members are lost with their disks. Ordered from best to worst.
@@ -42,7 +42,7 @@ pub enum Survival {
 }
 
 impl Survival {
-    /// The name in JSON and on the wire.
+    /// Returns the name used in JSON and in the protocol.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -68,13 +68,13 @@ pub struct Tolerance {
     pub unknown: Vec<String>,
 }
 
-/// The latest figure of this tenure.
+/// The latest failure tolerance measured in this tenure.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ToleranceSample {
     pub tolerance: Tolerance,
-    /// How long it has been below the design.
+    /// How long the tolerance has been below its design value.
     pub low_for: Duration,
-    /// How long it has been so for a reason that catching up does not remove.
+    /// How long it has been too low for a reason that catching up will not fix.
     pub faulty_for: Duration,
 }
 
@@ -85,14 +85,14 @@ pub(super) struct Node {
     pub report: Arc<Report>,
 }
 
-/// Everything on which a failover depends.
+/// A model of the cluster, with everything on which a failover depends.
 #[derive(Clone)]
 pub(super) struct Model {
     pub nodes: Vec<Node>,
     pub min_copies: usize,
-    /// The connected agents, by the members to which they can connect.
+    /// The connected agents, grouped by the members to which they can connect.
     pub agents: BTreeMap<BTreeSet<u64>, Vec<Name>>,
-    /// Connected agents for which that is not known.
+    /// Connected agents whose reachable members are unknown.
     pub unknown_agents: Vec<Name>,
 }
 
@@ -109,14 +109,15 @@ impl Node {
         self.status.state == MemberState::InSync && self.report.can_serve
     }
 
-    /// Clients are known to work only with the clock of the current leader.
+    /// This member's clock offset from the leader, if it is too large. Clients are known to work only with the current
+    /// leader's clock.
     fn skew(&self) -> Option<i64> {
         self.status
             .clock_offset_ms
             .filter(|offset| skew::is_skewed(*offset))
     }
 
-    /// Such a member is elected, so that its CA can be renewed, but agents reject it.
+    /// A member with an expired CA can be elected, so that the CA can be renewed, but agents reject it.
     fn has_expired_ca(&self) -> bool {
         self.report
             .wall
@@ -131,13 +132,15 @@ impl Node {
         self.is_in_sync_voter() && !self.status.is_witness && !self.is_full()
     }
 
-    /// A member that does not report its connections is assumed to have all of them.
+    /// Whether this member can connect to `other`. A member that does not report its connections is assumed to have all
+    /// of them.
     fn reaches(&self, other: &Self) -> bool {
         let (id, reached) = (other.status.id, self.report.instances.as_ref());
         id == self.status.id || reached.is_none_or(|reached| reached.get(&id) == Some(&other.report.instance))
     }
 
-    /// The leader connects to replicate, and a follower to poll and to relay.
+    /// Whether both members can connect to each other. The leader connects to replicate, and a follower to poll and to
+    /// relay.
     fn is_linked(&self, other: &Self) -> bool {
         self.reaches(other) && other.reaches(self)
     }
@@ -147,9 +150,9 @@ impl Node {
         Arc::make_mut(&mut self.report).can_serve = self.status.is_voter && !self.status.is_witness;
     }
 
-    /// What keeps this member from doing its part in a failover.
+    /// Describes what prevents this member from doing its part in a failover.
     fn obstacle(&self) -> Option<String> {
-        let what = match (self.status.state, self.skew()) {
+        let problem = match (self.status.state, self.skew()) {
             _ if !self.status.is_voter => return None,
             (MemberState::Unreachable, _) => "is unreachable".to_owned(),
             (MemberState::Failed, _) => "has failed".to_owned(),
@@ -161,7 +164,7 @@ impl Node {
             _ if !self.can_lead() => "cannot lead".to_owned(),
             _ => return None,
         };
-        Some(format!("{} {what}", self.status.name))
+        Some(format!("{} {problem}", self.status.name))
     }
 }
 
@@ -230,22 +233,22 @@ impl Model {
 
     /// The outcome of losing these members, with the worst leader that could be elected.
     pub(super) fn survival(&self, lost: &BTreeSet<u64>) -> Survival {
-        let left: Vec<&Node> = self
+        let survivors: Vec<&Node> = self
             .running()
             .filter(|node| !lost.contains(&node.status.id))
             .collect();
-        let candidates = left
+        let candidates = survivors
             .iter()
-            .filter(|node| node.can_lead() && self.can_win(node, &left));
+            .filter(|node| node.can_lead() && self.can_win(node, &survivors));
         let incumbent = candidates.clone().find(|node| node.status.is_leader);
         let leaders = candidates.filter(|node| incumbent.is_none() || node.status.is_leader);
-        let fallback = if left.iter().any(|node| !node.status.is_witness) {
+        let fallback = if survivors.iter().any(|node| !node.status.is_witness) {
             Survival::Forced
         } else {
             Survival::None
         };
         leaders
-            .map(|leader| self.service_of(leader, &left))
+            .map(|leader| self.service_of(leader, &survivors))
             .max()
             .unwrap_or(fallback)
     }
@@ -254,8 +257,9 @@ impl Model {
         self.nodes.iter().filter(|node| node.is_running())
     }
 
-    /// Logs are taken as equal: a member with a longer one wins first, replicates it and hands over.
-    fn can_win(&self, candidate: &Node, left: &[&Node]) -> bool {
+    /// Whether `candidate` could win an election. Logs are treated as equal, because a member with a longer log wins
+    /// first, replicates it and hands over.
+    fn can_win(&self, candidate: &Node, survivors: &[&Node]) -> bool {
         let voters = self.nodes.iter().filter(|node| node.status.is_voter);
         let leaderless = |node: &&Node| {
             let report = Report {
@@ -267,7 +271,7 @@ impl Model {
             };
             (node.status.id, Arc::new(report))
         };
-        let reports = left
+        let reports = survivors
             .iter()
             .filter(|node| candidate.is_linked(node))
             .map(leaderless);
@@ -276,8 +280,8 @@ impl Model {
         may_campaign(id, &voters, &reports) && election::delay(id, &voters, &reports).is_some()
     }
 
-    fn service_of(&self, leader: &Node, left: &[&Node]) -> Survival {
-        let linked = || left.iter().filter(|node| leader.is_linked(node));
+    fn service_of(&self, leader: &Node, survivors: &[&Node]) -> Survival {
+        let linked = || survivors.iter().filter(|node| leader.is_linked(node));
         let is_served = |reached: &BTreeSet<u64>| linked().any(|node| reached.contains(&node.status.id));
         let stores = linked().filter(|node| node.is_in_sync_voter());
         let stores = stores.filter_map(|node| Some((node.status.id, node.status.space?)));
@@ -297,13 +301,13 @@ impl Model {
 
     fn reasons(&self) -> Vec<String> {
         let mut reasons: Vec<String> = self.nodes.iter().filter_map(Node::obstacle).collect();
-        let mut add = |who: String, is_reached: &dyn Fn(&Node) -> bool| {
+        let mut add = |client: String, is_reached: &dyn Fn(&Node) -> bool| {
             let missed = self.running().filter(|node| !is_reached(node));
             let missed: Vec<_> = missed
                 .map(|node| format!("{} at {}", node.status.name, node.status.address))
                 .collect();
             if !missed.is_empty() {
-                reasons.push(format!("{who} cannot connect to {}", missed.join(" or ")));
+                reasons.push(format!("{client} cannot connect to {}", missed.join(" or ")));
             }
         };
         for node in self.running() {

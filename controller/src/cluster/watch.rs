@@ -30,10 +30,10 @@ const SETUP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn follow_catalog(member: Arc<LocalMember>) {
     loop {
-        let own = Arc::clone(&member);
+        let this = Arc::clone(&member);
         member.set_problem(
             "cannot record the member list",
-            blocking(move || own.refresh()).await.err(),
+            blocking(move || this.refresh()).await.err(),
         );
         sleep(TICK * 2).await;
     }
@@ -80,7 +80,7 @@ async fn poll_peer(member: &LocalMember, peer: &Peer) {
     }
 }
 
-/// openraft never steps down without a quorum, so the leader checks for one with linearizable reads.
+/// Confirms this member's quorum with linearizable reads, because openraft does not step down when it loses the quorum.
 pub(super) async fn confirm_leadership(member: Arc<LocalMember>) {
     loop {
         // During a handover, reads would renew the lease that has to expire.
@@ -113,10 +113,10 @@ pub(super) async fn confirm_leadership(member: Arc<LocalMember>) {
     }
 }
 
-/// Tracks where clients are relayed to, and campaigns when it is this member's turn.
+/// Tracks the leader to which clients are relayed, and campaigns when it is this member's turn.
 pub(super) async fn follow_leader(member: Arc<LocalMember>) {
     let (mut eligible_since, mut last_vote) = (None, None);
-    // An existing leader gets the chance to answer first.
+    // Give an existing leader time to answer first.
     let mut not_before = Instant::now() + SILENCE_MAX;
     loop {
         sleep(TICK).await;
@@ -167,7 +167,8 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
     }
 }
 
-/// A member whose store is unmounted, read-only or hung must not serve. A full one can still restore and collect garbage.
+/// Tests the store periodically. A member whose store is unmounted, read-only or hung must not serve. A member with a
+/// full store can still restore and collect garbage.
 pub(super) async fn probe_store(member: Arc<LocalMember>) {
     loop {
         let mut probe = std::pin::pin!(async {
@@ -190,7 +191,7 @@ pub(super) async fn probe_store(member: Arc<LocalMember>) {
     }
 }
 
-/// Reports the mounts and credentials files that this member would need after a failover.
+/// Reports missing mounts and credentials files that this member would need after a failover.
 pub(super) async fn check_secondary_stores(member: Arc<LocalMember>) {
     loop {
         let (view, is_active) = (member.catalog.view(), member.is_active());

@@ -1,4 +1,4 @@
-//! Who may do what on the data path: agents write under their session, agents, admins and users read.
+//! Authorisation on the data path. Agents write within their session; agents, administrators and users read.
 
 use super::{Data, wire};
 use crate::{
@@ -15,17 +15,17 @@ use holdfast_proto::v1 as pb;
 use std::time::Duration;
 use tonic::Status;
 
-/// A node that is this far behind cannot answer for a session.
+/// How long to wait for this node to apply a session's entry. A node that lags further cannot serve the session.
 const CATCH_UP: Duration = Duration::from_secs(10);
 
-/// An agent that calls.
+/// The calling agent.
 #[derive(Debug, Clone)]
 pub(super) struct Agent {
     pub name: Name,
     pub incarnation: u32,
 }
 
-/// Someone who may read.
+/// A caller that may read.
 #[derive(Debug, Clone)]
 pub(super) enum Reader {
     Agent(Agent),
@@ -66,7 +66,7 @@ impl Reader {
         matches!(self, Self::Admin)
     }
 
-    /// The agent that reads, if it is one.
+    /// The agent's name, if the reader is an agent.
     pub fn agent(&self) -> Option<&Name> {
         match self {
             Self::Admin | Self::User(_) => None,
@@ -86,9 +86,13 @@ impl Reader {
 }
 
 impl Data {
-    /// The session that a call shows, if it may write.
-    pub(super) async fn open_session(&self, peer: &Agent, shown: Option<&pb::SessionRef>) -> Result<Session> {
-        let session = self.shown_session(peer, shown).await?;
+    /// Returns the session that a call refers to, if it is open and its lease is valid.
+    pub(super) async fn open_session(
+        &self,
+        peer: &Agent,
+        session_ref: Option<&pb::SessionRef>,
+    ) -> Result<Session> {
+        let session = self.shown_session(peer, session_ref).await?;
         if session.state != SessionState::Open {
             return Err(over(&session));
         }
@@ -96,15 +100,16 @@ impl Data {
         Ok(session)
     }
 
-    /// The session that a call shows, open or not; it is the caller's, and its fence is right.
+    /// Returns the session that a call refers to, whether open or not. It must belong to the caller, and the fence must
+    /// match.
     pub(super) async fn shown_session(
         &self,
         peer: &Agent,
-        shown: Option<&pb::SessionRef>,
+        session_ref: Option<&pb::SessionRef>,
     ) -> Result<Session> {
-        let shown = shown
+        let session_ref = session_ref
             .ok_or_else(|| Error::refused(ErrorKind::Invalid, "the request does not specify a session"))?;
-        let id: SessionId = wire::id(&shown.session)?;
+        let id: SessionId = wire::id(&session_ref.session)?;
         let unknown = || {
             Error::refused(
                 ErrorKind::Fenced,
@@ -112,16 +117,19 @@ impl Data {
             )
         };
         let mut view = self.parts.catalog.view();
-        if view.applied_index() < shown.fence {
-            // Either this node is behind, or the fence was never given out: the leader's index tells.
+        if view.applied_index() < session_ref.fence {
+            // Either this node is behind, or the fence was never issued. The leader's index shows which.
             view = self.parts.catalog.read().await?;
-            if view.applied_index() < shown.fence {
+            if view.applied_index() < session_ref.fence {
                 return Err(unknown());
             }
-            self.parts.catalog.wait_applied(shown.fence, CATCH_UP).await?;
+            self.parts
+                .catalog
+                .wait_applied(session_ref.fence, CATCH_UP)
+                .await?;
         }
         let session = view.session(id)?.ok_or_else(unknown)?;
-        if session.fence != shown.fence
+        if session.fence != session_ref.fence
             || session.agent != peer.name
             || session.incarnation != peer.incarnation
         {
@@ -131,7 +139,7 @@ impl Data {
     }
 }
 
-/// The error for a session that is over.
+/// The error for a session that has ended.
 pub(super) fn over(session: &Session) -> Error {
     Error::refused(
         ErrorKind::Fenced,

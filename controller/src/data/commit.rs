@@ -1,4 +1,5 @@
-//! Commit: the root is what its session may hand in, everything below it is stored, then it becomes visible.
+//! Commits a snapshot: validates the root against its session, checks that everything it references is stored, then
+//! makes the snapshot visible.
 
 use super::{
     Data, access, comparison,
@@ -46,7 +47,7 @@ impl Data {
             measures,
         } = request;
         let session = self.shown_session(peer, session.as_ref()).await?;
-        let alone = Committing::begin(&self.commits, session.id)?;
+        let guard = Committing::begin(&self.commits, session.id)?;
         let mut snapshot = NewSnapshot {
             root_hash: Root::hash(&root),
             root_len: root.len() as u64,
@@ -61,21 +62,21 @@ impl Data {
             position: position.map(stream_position),
             comparison: comparison::of(&self.parts.catalog.view(), &session.source, measures)?.map(Box::new),
         };
-        if let Some(done) = self.committed_before(&session, snapshot.root_hash).await? {
-            drop(alone);
-            return self.acknowledge(&session, &done, &root).await;
+        if let Some(existing) = self.committed_before(&session, snapshot.root_hash).await? {
+            drop(guard);
+            return self.acknowledge(&session, &existing, &root).await;
         }
-        let mut is_stored = false;
+        let mut is_root_stored = false;
         loop {
             self.parts.leases.check(session.id)?;
             tracing::debug!(target: "holdfast::phase", phase = "commit-check");
             let view = self.parts.catalog.read().await?;
-            // Before all that the check reads: what is lost after this index makes it count for nothing.
+            // Taken before the check reads anything. Data loss after this index invalidates the check.
             let as_of_index = view.applied_index();
             let (clear, missing) = self.check_closure(&view, &session, &root, partial).await?;
             if missing.count > 0 {
-                if is_stored {
-                    // The next root is another one.
+                if is_root_stored {
+                    // The agent will submit a different root next, so delete the stored one.
                     self.take_root_back(&ObjectName::root(&session.vault, &session.snapshot))
                         .await;
                 }
@@ -86,16 +87,16 @@ impl Data {
                 });
             }
             snapshot.prev_root_hash = (clear.previous != [0; 32]).then_some(clear.previous);
-            let made = self.make_visible(peer, &session, &root, as_of_index, snapshot.clone());
-            if let Some(made) = made.await? {
-                drop(alone);
-                return self.acknowledge(&session, &made, &root).await;
+            let committed = self.make_visible(peer, &session, &root, as_of_index, snapshot.clone());
+            if let Some(committed) = committed.await? {
+                drop(guard);
+                return self.acknowledge(&session, &committed, &root).await;
             }
-            is_stored = true;
+            is_root_stored = true;
         }
     }
 
-    /// The snapshot is visible already: only its job waits for other sites.
+    /// Waits for the required sites, then builds the response. The snapshot is already visible; only its job waits.
     async fn acknowledge(
         &self,
         session: &Session,
@@ -103,7 +104,7 @@ impl Data {
         root: &Bytes,
     ) -> Result<pb::CommitResponse> {
         let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(SITE_BACKOFF);
-        // The waiting is done here: agents soon give up on a controller that refuses.
+        // Retry here, because agents soon give up on a controller that returns errors.
         loop {
             let pending = Pending {
                 session,
@@ -125,7 +126,8 @@ impl Data {
         Ok(job.is_some_and(|job| !job.state.is_over() && job.attempt == session.attempt))
     }
 
-    /// Whether a session's agent still waits for the answer to its commit: it would stop if it were told that the lease is over.
+    /// Whether the session's agent is still waiting for the response to its commit. It would abort if it were notified
+    /// that its lease has expired.
     pub(super) fn waits_for_sites(&self, session: &Session) -> Result<bool> {
         let is_running = self.is_running(session)?;
         match &self.sites {
@@ -136,7 +138,7 @@ impl Data {
         }
     }
 
-    /// Checks a root, and whether everything below it is stored.
+    /// Validates a root, and finds the chunks below it that are not stored.
     async fn check_closure(
         &self,
         view: &CatalogView,
@@ -150,15 +152,16 @@ impl Data {
         };
         let parent_root = self.parent_root(parent.as_ref()).await;
         let clear = self.check_root(session, root, partial, parent.as_ref(), parent_root.is_some())?;
-        // What was found damaged after the parent's own check may be below it, and would be below all that follow.
+        // The walk skips subtrees shared with the parent only if no damage was found since the parent's check.
+        // Otherwise every later snapshot would inherit the damage.
         let damage = view.damaged_packs(Some(session.vault))?;
         let checked_at = parent.map_or(0, |parent| parent.finished_at);
-        let is_parent_whole = damage.iter().all(|damage| damage.noted_at < checked_at);
+        let is_parent_intact = damage.iter().all(|damage| damage.noted_at < checked_at);
         let missing = closure::check(
             &self.link_reader(session.vault),
             &clear.links,
             parent_root
-                .filter(|_| is_parent_whole)
+                .filter(|_| is_parent_intact)
                 .as_ref()
                 .map(|root| &root.links),
         )
@@ -166,14 +169,15 @@ impl Data {
         Ok((clear, missing))
     }
 
-    /// The answer to an earlier, equal commit may have been lost.
+    /// Returns the snapshot if this root is already committed. The agent repeats a commit whose response was lost.
     async fn committed_before(&self, session: &Session, root_hash: [u8; 32]) -> Result<Option<Snapshot>> {
         match session.state {
             SessionState::Open => Ok(None),
             SessionState::Committed => {
                 let snapshot = self.parts.catalog.read().await?.snapshot(session.snapshot)?;
                 match snapshot.filter(|snapshot| snapshot.root_hash == root_hash) {
-                    // A controller that started took it back from the store, and lacks what its agent says of it.
+                    // A starting controller imported the snapshot from the store, so it still lacks the agent's
+                    // statistics.
                     Some(snapshot) if snapshot.stats == RunStats::default() => Ok(None),
                     Some(snapshot) => Ok(Some(snapshot)),
                     None => Err(access::over(session)),
@@ -219,12 +223,12 @@ impl Data {
                 clear.sequence, session.sequence
             ));
         }
-        let first = clear.previous == [0; 32];
-        let follows = match parent {
-            Some(parent) => clear.previous == parent.root_hash || (first && !parent_readable),
-            None => first,
+        let is_first = clear.previous == [0; 32];
+        let follows_parent = match parent {
+            Some(parent) => clear.previous == parent.root_hash || (is_first && !parent_readable),
+            None => is_first,
         };
-        if !follows {
+        if !follows_parent {
             return denied("its previous root differs from the one recorded when the session started");
         }
         if clear.partial != partial {
@@ -233,7 +237,7 @@ impl Data {
         Ok(clear)
     }
 
-    /// Commits; none when the check is outdated.
+    /// Proposes the commit. Returns `None` if the check is outdated and must be repeated.
     async fn make_visible(
         &self,
         peer: &access::Agent,
@@ -278,7 +282,7 @@ fn visible(snapshot: &Snapshot) -> pb::CommitResponse {
     }
 }
 
-/// One commit of a session at a time: two could not agree on its root object.
+/// A guard that allows one commit per session at a time. Concurrent commits could store different root objects.
 struct Committing {
     sessions: Arc<Mutex<HashSet<SessionId>>>,
     session: SessionId,

@@ -8,7 +8,8 @@ use holdfast_core::SourceRef;
 use holdfast_policy::{Measures, Policy, Tally};
 use holdfast_proto::v1 as pb;
 
-/// None while the cluster may have members that would ignore it, and therefore apply the commit differently.
+/// Builds the input for `source`. Returns `None` while the cluster may have older members, which would ignore it and
+/// apply the commit differently.
 pub(super) fn of(
     view: &impl Queries,
     source: &SourceRef,

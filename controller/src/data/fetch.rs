@@ -1,4 +1,4 @@
-//! Fetch: blobs by id, read with few reads and streamed in the order asked.
+//! The `Fetch` RPC: reads blobs by ID, coalescing store reads, and streams them in request order.
 
 use super::{Data, access, wire};
 use crate::{
@@ -22,15 +22,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tracing::Instrument;
 
-/// Bytes of blobs read ahead of what is sent: enough for neighbours to be read together.
+/// Bytes of blobs to read ahead. Large enough that adjacent blobs are read together.
 const WINDOW: u64 = 8 * 1024 * 1024;
-/// A message is sent once it holds this much.
+/// A response is sent once it holds this many bytes.
 const MESSAGE_TARGET: usize = 1024 * 1024;
-/// Messages that wait for the network.
+/// Maximum number of responses queued for the network.
 const MESSAGES_READY: usize = 2;
-/// Bytes of one pair of an id and a pack.
+/// Encoded size of a chunk ID and pack ID pair.
 const PAIR: usize = ChunkId::LEN + PackId::LEN;
-/// Most pairs to avoid: a few for each id.
+/// Maximum number of pairs in a request's `avoid` list: a few per ID.
 const AVOID_MAX: usize = 8 * limits::IDS_PER_QUERY;
 
 type Sender = mpsc::Sender<Result<pb::FetchResponse, Status>>;
@@ -70,21 +70,21 @@ impl Data {
             only_places: is_primary && request.read_here[..] == self.parts.store.id().as_bytes()[..],
         };
         for pack in suspects {
-            // Its reader opened a blob of it, which we cannot, and found it damaged.
+            // The client decrypted a blob from this pack, which the controller cannot do, and found it damaged.
             fetch.suspect(pack);
         }
         let (sender, receiver) = mpsc::channel(MESSAGES_READY);
         let (data, only_store) = (self.clone(), request.only_store);
         tokio::spawn(
             async move {
-                let fetched = async {
+                let outcome = async {
                     if !is_primary {
                         fetch.store = data.secondary_store(&only_store).await?;
                     }
                     fetch.run(&sender).await
                 };
-                if let Err(error) = fetched.await {
-                    // Nobody listens any more: nothing is lost.
+                if let Err(error) = outcome.await {
+                    // If the client has disconnected, the error can be dropped.
                     let _ = sender.send(Err(to_status(&error))).await;
                 }
             }
@@ -102,14 +102,14 @@ fn avoided(bytes: &Bytes) -> Result<HashSet<(ChunkId, PackId)>> {
             format!("the list of copies to avoid must contain at most {AVOID_MAX} pairs of {PAIR} bytes"),
         ));
     }
-    let half = |bytes: &[u8]| {
+    let to_array = |bytes: &[u8]| {
         let mut array = [0; 32];
         array.copy_from_slice(bytes);
         array
     };
     Ok(pairs
         .iter()
-        .map(|pair| (ChunkId(half(&pair[..32])), PackId(half(&pair[32..]))))
+        .map(|pair| (ChunkId(to_array(&pair[..32])), PackId(to_array(&pair[32..]))))
         .collect())
 }
 
@@ -122,9 +122,9 @@ struct Fetch {
     ids: Vec<ChunkId>,
     avoid: HashSet<(ChunkId, PackId)>,
     only_headers: bool,
-    /// The caller reads the store itself.
+    /// Return only locations, because the caller reads the store directly.
     only_places: bool,
-    /// The caller asks only whether they are there.
+    /// The caller asks only whether the blobs are stored.
     only_stored: bool,
 }
 
@@ -141,14 +141,14 @@ impl Fetch {
             .index
             .blocking(move |index| index.locate(vault, &ids))
             .await?;
-        for (id, places) in self.ids.iter().zip(&mut located) {
-            let avoided: Vec<Location> = places
+        for (id, locations) in self.ids.iter().zip(&mut located) {
+            let avoided: Vec<Location> = locations
                 .extract_if(.., |place| self.avoid.contains(&(*id, place.pack)))
                 .collect();
             for place in avoided {
                 // A pack that was healed from another store is worth a second try.
                 if self.store.heal(&ObjectName::pack(&place.pack)).await {
-                    places.push(place);
+                    locations.push(place);
                 }
             }
         }
@@ -157,8 +157,8 @@ impl Fetch {
             self.drop_absent(&mut located).await?;
         }
         if self.only_places || self.only_stored {
-            for places in located {
-                let place = places.first().map(place);
+            for locations in located {
+                let place = locations.first().map(place);
                 if !message.push(place.unwrap_or_default(), sender).await {
                     return Ok(());
                 }
@@ -185,51 +185,59 @@ impl Fetch {
         Ok(())
     }
 
-    /// Leaves the places that the store has: the index does not know of a pack that was lost or cut short.
+    /// Removes the locations that the store lacks. The index does not know about lost or truncated packs.
     async fn drop_absent(&self, located: &mut [Vec<Location>]) -> Result<()> {
         let mut lens: HashMap<PackId, u64> = HashMap::new();
-        for place in located.iter().flatten() {
-            let needed = lens.entry(place.pack).or_default();
-            *needed = (u64::from(place.offset) + u64::from(place.len)).max(*needed);
+        for location in located.iter().flatten() {
+            let needed = lens.entry(location.pack).or_default();
+            *needed = (u64::from(location.offset) + u64::from(location.len)).max(*needed);
         }
         for (pack, len) in &mut lens {
             let name = ObjectName::pack(pack);
-            let has = self.store.head(&name).await;
-            if !matches!(has, Ok(Some(has)) if has >= *len) && !self.store.heal(&name).await {
-                *len = has?.unwrap_or(0);
+            let stored_len = self.store.head(&name).await;
+            if !matches!(stored_len, Ok(Some(stored_len)) if stored_len >= *len)
+                && !self.store.heal(&name).await
+            {
+                *len = stored_len?.unwrap_or(0);
             }
         }
-        for places in located {
-            places.retain(|place| lens[&place.pack] >= u64::from(place.offset) + u64::from(place.len));
+        for locations in located {
+            locations.retain(|location| {
+                lens[&location.pack] >= u64::from(location.offset) + u64::from(location.len)
+            });
         }
         Ok(())
     }
 
-    /// Reads the first place of each id, and others only where that one is no good.
+    /// Reads each ID from its first location, and falls back to the others if that blob is missing or damaged.
     async fn window(&self, ids: &[ChunkId], located: &[Vec<Location>]) -> Result<Vec<pb::FetchedBlob>> {
         let firsts: Vec<(usize, Location)> = located
             .iter()
             .enumerate()
-            .filter_map(|(at, places)| Some((at, *places.first()?)))
+            .filter_map(|(index, locations)| Some((index, *locations.first()?)))
             .collect();
-        let places: Vec<Location> = firsts.iter().map(|(_, place)| *place).collect();
-        let read = read_places(&*self.store, &places).await?;
+        let locations: Vec<Location> = firsts.iter().map(|(_, location)| *location).collect();
+        let read = read_places(&*self.store, &locations).await?;
         let mut blobs = vec![pb::FetchedBlob::default(); ids.len()];
-        for ((at, place), bytes) in firsts.into_iter().zip(read) {
-            blobs[at] = match bytes.map(|bytes| self.judge(ids[at], bytes)) {
-                Some((bytes, true)) => found(bytes, place),
+        for ((index, location), bytes) in firsts.into_iter().zip(read) {
+            blobs[index] = match bytes.map(|bytes| self.judge(ids[index], bytes)) {
+                Some((bytes, true)) => found(bytes, location),
                 first => {
-                    self.suspect(place.pack);
-                    self.elsewhere(ids[at], &located[at][1..], first.map(|(bytes, _)| (bytes, place)))
-                        .await?
+                    self.suspect(location.pack);
+                    self.elsewhere(
+                        ids[index],
+                        &located[index][1..],
+                        first.map(|(bytes, _)| (bytes, location)),
+                    )
+                    .await?
                 }
             };
         }
         Ok(blobs)
     }
 
-    /// Tries the other places. When none is good, damaged bytes are better than none: the reader finds out by its
-    /// own check and says so, which 'not stored' would hide.
+    /// Tries the remaining locations. If none is intact, returns damaged bytes rather than nothing: the client's own
+    /// check then reports the damage, which "not stored" would hide.
     async fn elsewhere(
         &self,
         id: ChunkId,
@@ -237,21 +245,21 @@ impl Fetch {
         damaged: Option<(Bytes, Location)>,
     ) -> Result<pb::FetchedBlob> {
         let mut damaged = damaged;
-        for place in others {
-            let read = read_places(&*self.store, &[*place]).await?.pop().flatten();
+        for location in others {
+            let read = read_places(&*self.store, &[*location]).await?.pop().flatten();
             match read.map(|bytes| self.judge(id, bytes)) {
-                Some((bytes, true)) => return Ok(found(bytes, *place)),
-                Some((bytes, false)) => damaged = damaged.or(Some((bytes, *place))),
+                Some((bytes, true)) => return Ok(found(bytes, *location)),
+                Some((bytes, false)) => damaged = damaged.or(Some((bytes, *location))),
                 None => {}
             }
-            self.suspect(place.pack);
+            self.suspect(location.pack);
         }
         Ok(damaged
-            .map(|(bytes, place)| found(bytes, place))
+            .map(|(bytes, location)| found(bytes, location))
             .unwrap_or_default())
     }
 
-    /// The part of a blob that is sent, and whether its header is the one that was asked for.
+    /// Returns the part of a blob to send, and whether its header matches `id` and the blob's length.
     fn judge(&self, id: ChunkId, bytes: Bytes) -> (Bytes, bool) {
         match BlobHeader::decode(&bytes) {
             Ok(header) if header.id == id && header.blob_len() == bytes.len() => {
@@ -267,20 +275,20 @@ impl Fetch {
     }
 }
 
-fn found(blob: Bytes, place: Location) -> pb::FetchedBlob {
+fn found(blob: Bytes, location: Location) -> pb::FetchedBlob {
     pb::FetchedBlob {
         blob,
-        pack: Bytes::copy_from_slice(place.pack.as_bytes()),
+        pack: Bytes::copy_from_slice(location.pack.as_bytes()),
         ..pb::FetchedBlob::default()
     }
 }
 
-fn place(place: &Location) -> pb::FetchedBlob {
+fn place(location: &Location) -> pb::FetchedBlob {
     pb::FetchedBlob {
         blob: Bytes::new(),
-        pack: Bytes::copy_from_slice(place.pack.as_bytes()),
-        offset: place.offset,
-        len: place.len,
+        pack: Bytes::copy_from_slice(location.pack.as_bytes()),
+        offset: location.offset,
+        len: location.len,
     }
 }
 
@@ -291,7 +299,7 @@ struct Message {
 }
 
 impl Message {
-    /// Adds a blob; false when nobody listens any more.
+    /// Adds a blob, and sends the batch if it is full. Returns `false` if the client has disconnected.
     async fn push(&mut self, blob: pb::FetchedBlob, sender: &Sender) -> bool {
         self.len += blob.blob.len() + blob.pack.len();
         self.blobs.push(blob);

@@ -1,4 +1,4 @@
-//! For tests: a whole small controller on real files, and an agent that seals, packs and signs.
+//! Test fixture: a small controller on real files, and helpers that seal, pack and sign data as an agent does.
 
 use super::{Data, DataParts, access};
 use crate::{
@@ -214,7 +214,7 @@ impl World {
         }
     }
 
-    /// Stops everything and starts again on what is on disk. `prepare` sees the directory in between.
+    /// Stops the controller and restarts it from disk. `prepare` may change the directory in between.
     pub async fn restart(self, prepare: impl FnOnce(&Path)) -> Self {
         let Self {
             dir,
@@ -232,7 +232,7 @@ impl World {
         } = self;
         drop((data, gc, ingest, catalog));
         node.shutdown().await;
-        // The registrar's task and blocking workers let go of their parts in their own time.
+        // The registrar task and blocking workers drop their references asynchronously.
         until(|| Arc::strong_count(&store) == 1 && Arc::strong_count(&index) == 1).await;
         drop((store, index));
         prepare(dir.path());
@@ -281,7 +281,7 @@ impl World {
         self.data.open(&peer(agent), request).await
     }
 
-    /// Ends the job of a session, so that the source can have another one.
+    /// Ends a session and its job, so that the source can start another.
     pub async fn finish(&self, session: &Session) {
         let session = self.catalog.view().session(session.id).unwrap().unwrap();
         if session.ended_at == 0 {
@@ -313,7 +313,7 @@ impl World {
             .await
     }
 
-    /// Hands a root in.
+    /// Commits a root.
     pub async fn commit(&self, session: &Session, root: Vec<u8>) -> Result<pb::CommitResponse> {
         let request = pb::CommitRequest {
             session: Some(shown(session)),
@@ -329,7 +329,7 @@ impl World {
             .await
     }
 
-    /// A whole run: packs, then a root over `tops`; returns the snapshot.
+    /// Runs a complete backup: sends `packs`, then commits a root that references `tops`. Returns the snapshot ID.
     pub async fn back_up(&self, packs: &[(PackId, Vec<u8>)], tops: &[ChunkId]) -> SnapshotId {
         let (opened, session) = self.open("web1").await;
         for pack in packs {
@@ -457,7 +457,7 @@ impl World {
         Root { clear, sealed }.encode(&self.keys, &self.signer).unwrap()
     }
 
-    /// What verification finds.
+    /// Runs verification and returns its findings.
     pub async fn findings(&self, read_data: bool) -> Vec<pb::Finding> {
         let verify = Verify {
             catalog: self.catalog.clone(),
@@ -469,14 +469,14 @@ impl World {
         findings
     }
 
-    /// Fetches as an admin's restore does.
+    /// Fetches blobs as an administrator's restore does.
     pub async fn fetch(&self, request: pb::FetchRequest) {
         use futures::StreamExt as _;
         let blobs = self.data.fetch_blobs(&access::Reader::Admin, request).unwrap();
         blobs.collect::<Vec<_>>().await;
     }
 
-    /// Fails unless everything is in order: nothing missing, nothing damaged, nothing left over.
+    /// Panics if anything is missing or damaged, or if temporary files remain.
     pub async fn assert_clean(&self) {
         assert_eq!(self.findings(true).await, []);
         assert_eq!(
@@ -487,7 +487,7 @@ impl World {
         );
     }
 
-    /// Deletes a snapshot; it can be brought back for `undo_ms`.
+    /// Deletes a snapshot, which can be undeleted for `undo_ms`.
     pub async fn delete(&self, snapshot: SnapshotId, undo_ms: u64) {
         self.propose(Command::DeleteSnapshot { snapshot, undo_ms }).await;
     }
@@ -516,7 +516,7 @@ pub fn shown(session: &Session) -> pb::SessionRef {
     }
 }
 
-/// Waits for something that other tasks bring about.
+/// Yields to other tasks until `condition` holds. Panics after 30 seconds.
 pub async fn until(condition: impl Fn() -> bool) {
     let waiting = async {
         while !condition() {
@@ -525,7 +525,7 @@ pub async fn until(condition: impl Fn() -> bool) {
     };
     tokio::time::timeout(std::time::Duration::from_secs(30), waiting)
         .await
-        .expect("it comes about");
+        .expect("the condition holds within 30 seconds");
 }
 
 /// Seals blobs into one pack.
@@ -546,7 +546,7 @@ impl Packer {
         }
     }
 
-    /// Adds data that does not compress.
+    /// Adds an incompressible data blob.
     pub fn data(&mut self, seed: &str, len: usize) -> Link {
         let mut content = vec![0; len];
         blake3::Hasher::new()
@@ -558,14 +558,14 @@ impl Packer {
         Link { id, is_node: false }
     }
 
-    /// Adds a node over these links. Its payload stands for a directory's; no controller can read either.
+    /// Adds a directory node with these links. The payload is a placeholder, because controllers cannot read it.
     pub fn node(&mut self, links: &[Link]) -> Link {
         let (draft, link) = draft(&self.keys, links);
         self.writer.push(&self.sealer.seal_node(draft).unwrap());
         link
     }
 
-    /// The link of a node without adding it.
+    /// Returns the link to a node without adding the node to the pack.
     pub fn absent_node(&self, links: &[Link]) -> Link {
         draft(&self.keys, links).1
     }
@@ -591,7 +591,7 @@ fn draft(keys: &VaultKeys, links: &[Link]) -> (NodeDraft, Link) {
     )
 }
 
-/// One pack with a directory of `count` files.
+/// Builds one pack with a directory of `count` files. Returns the pack, the directory's link and the files' links.
 pub fn tree(seed: &str, count: usize, len: usize) -> ((PackId, Vec<u8>), Link, Vec<Link>) {
     let mut packer = Packer::new(VAULT);
     let files: Vec<Link> = (0..count)

@@ -1,4 +1,4 @@
-//! Journals: pages of files, appended once everything that they list is stored; and what is kept under a name.
+//! Journal RPCs: opens sessions, appends pages once all their data is stored, and looks up archived files by name.
 
 use super::{
     Data, access, millis,
@@ -82,7 +82,7 @@ impl Data {
             files,
             is_from_follower,
         } = request;
-        // A page that was appended before is known whatever became of its session.
+        // Accept a session in any state, so that a retry of an appended page is recognised.
         let session = self.shown_session(peer, session.as_ref()).await?;
         if !session.is_journal {
             return denied("a backup session cannot append journal pages");
@@ -96,17 +96,17 @@ impl Data {
             previous: clear.previous,
             files: files.into_iter().map(new_file).collect::<Result<_>>()?,
         };
-        let mut is_stored = false;
+        let mut is_root_stored = false;
         loop {
             let view = self.parts.catalog.read().await?;
-            // Before the walk: what is lost after this index makes it count for nothing.
+            // Taken before the walk. Data loss after this index invalidates the check.
             let as_of_index = view.applied_index();
             if view.journal_page(page.id)?.is_none() {
                 self.parts.leases.check(session.id)?;
                 tracing::debug!(target: "holdfast::phase", phase = "journal-check");
                 let missing = closure::check(&self.link_reader(session.vault), &clear.links, None).await?;
                 if missing.count > 0 {
-                    if is_stored {
+                    if is_root_stored {
                         self.take_root_back(&ObjectName::root(&session.vault, &page.id))
                             .await;
                     }
@@ -115,7 +115,7 @@ impl Data {
                         ..pb::AppendJournalResponse::default()
                     });
                 }
-                // Before the entry: an agent takes whatever the journal has for acknowledged.
+                // Wait before proposing, because an agent treats everything in the journal as acknowledged.
                 self.before_acknowledging(Pending {
                     session: &session,
                     id: page.id,
@@ -124,19 +124,19 @@ impl Data {
                 })
                 .await?;
             }
-            let kept = self.keep_page(peer, &session, &root, as_of_index, page.clone(), is_from_follower);
-            if let Some(answer) = kept.await? {
-                // Members receive the root only after the entry.
+            let proposal = self.keep_page(peer, &session, &root, as_of_index, page.clone(), is_from_follower);
+            if let Some(response) = proposal.await? {
+                // Members receive the root only after the log entry.
                 if let Some(sites) = &self.sites {
                     sites.wait_for_members(&session, page.id).await?;
                 }
-                return Ok(answer);
+                return Ok(response);
             }
-            is_stored = true;
+            is_root_stored = true;
         }
     }
 
-    /// Appends; none when the check is outdated.
+    /// Proposes the page. Returns `None` if the check is outdated and must be repeated.
     async fn keep_page(
         &self,
         peer: &access::Agent,
@@ -159,7 +159,7 @@ impl Data {
             opened_at: session.fence,
             is_follower,
         };
-        let turn = if is_streamed && catalog.view().journal_page(id)?.is_none() {
+        let guard = if is_streamed && catalog.view().journal_page(id)?.is_none() {
             self.segment_order
                 .admit_page(&session.source, submitter, &page.files)
                 .await?
@@ -173,9 +173,9 @@ impl Data {
             page,
         };
         let (actor, root_id) = (peer.actor(), (session.vault, id));
-        let proposed = match turn.filter(|_| !is_follower) {
-            Some(turn) => {
-                self.propose_in_turn(turn, actor, command, root_id, root.clone())
+        let proposed = match guard.filter(|_| !is_follower) {
+            Some(guard) => {
+                self.propose_in_turn(guard, actor, command, root_id, root.clone())
                     .await
             }
             None => self.propose_root(actor, command, root_id, root).await,
@@ -199,7 +199,7 @@ impl Data {
             ))),
             Err(error) if is_outdated(&catalog.view(), session.vault, as_of_index, &error)? => Ok(None),
             Err(error) => {
-                // An equal call beside this one may have been taken.
+                // An identical concurrent request may have been accepted.
                 if is_final(&error) && catalog.view().journal_page(id)?.is_none() {
                     self.take_root_back(&name).await;
                 }
@@ -211,7 +211,7 @@ impl Data {
     /// Proposes a page, and delays frames until the outcome is known, even if the agent disconnects.
     async fn propose_in_turn(
         &self,
-        turn: Turn,
+        guard: Turn,
         actor: Actor,
         command: Command,
         id: (VaultId, SnapshotId),
@@ -219,9 +219,9 @@ impl Data {
     ) -> Result<Result<(u64, Reply)>> {
         let data = self.clone();
         let proposal = async move {
-            let (_turn, mut backoff) = (turn, Backoff::within(limits::INTERRUPTION_MAX));
+            let (_guard, mut backoff) = (guard, Backoff::within(limits::INTERRUPTION_MAX));
             loop {
-                // The same page takes effect only once.
+                // Retrying is safe, because the same page takes effect only once.
                 let outcome = data
                     .propose_root(actor.clone(), command.clone(), id, &root)
                     .await?;
@@ -263,12 +263,12 @@ impl Data {
             Ok::<_, Error>(files)
         };
         let files = find(&view)?;
-        // Never as absent: a server that recovers would take that for the end of its WAL. Whoever asks without the tails archives, or
-        // has accepted what is missing.
+        // Never report a pruned file as absent: a recovering server would treat that as the end of its WAL. A caller
+        // that omits `with_tails` is archiving, or has accepted missing files.
         let journal = record.journal;
         let is_pruned = |name: &&String| {
-            let is_here = files.iter().any(|file| file.name == **name);
-            !is_here && request.with_tails && journal.as_ref().is_some_and(|journal| journal.is_pruned(name))
+            let is_found = files.iter().any(|file| file.name == **name);
+            !is_found && request.with_tails && journal.as_ref().is_some_and(|journal| journal.is_pruned(name))
         };
         if let Some(pruned) = request.names.iter().find(is_pruned) {
             return Err(Error::refused(
@@ -286,7 +286,7 @@ impl Data {
                 cluster,
             });
         }
-        // Looked at again after the agents were asked: what they say is gone from there has come here.
+        // Search again after asking the agents: a file that has left a spool is in the journal by now.
         let tails = spools::ask(&view, &*self.parts.fleet, &source, reader.agent()).await?;
         let files = find(&self.parts.catalog.read().await?)?;
         Ok(pb::FindJournalResponse {
@@ -349,7 +349,7 @@ impl Data {
         })
     }
 
-    /// The catalog of this moment, if the source is there and the reader's to read.
+    /// Returns a current catalog view and the source, if the source exists and `reader` may read it.
     pub(super) async fn readable(
         &self,
         reader: &access::Reader,
@@ -361,7 +361,7 @@ impl Data {
             Some(agent) => agent,
             None => view.deleted_agent(&source.agent)?.ok_or_else(unknown)?,
         };
-        // To an agent, another vault's source is one that is not there.
+        // To an agent, a source in another vault appears not to exist.
         if !reader.may_read(&view, agent.vault)? {
             return Err(unknown());
         }
@@ -369,7 +369,7 @@ impl Data {
         Ok((view, record))
     }
 
-    /// The root object of a page, if there is one of that id which the reader may see.
+    /// Returns the root object of page `id`, if the page exists and `reader` may read it.
     pub(super) async fn page_root(&self, reader: &access::Reader, id: SnapshotId) -> Result<Option<Bytes>> {
         let view = self.parts.catalog.read().await?;
         let Some(page) = view.journal_page(id)? else {
@@ -386,7 +386,7 @@ impl Data {
     }
 }
 
-/// Zeros stand for none.
+/// An all-zero hash means that there is no previous page, and is sent as empty bytes.
 fn previous_to_wire(hash: &[u8; 32]) -> Bytes {
     if *hash == [0; 32] {
         Bytes::new()
@@ -422,7 +422,7 @@ fn outcome_to_wire(outcome: JournalOutcome) -> pb::JournalOutcome {
     pb::JournalOutcome { state: state.into() }
 }
 
-/// A file for the wire.
+/// Converts a journal file to its wire message.
 pub(crate) fn file_to_wire(file: JournalFile) -> pb::JournalFile {
     let JournalFile {
         name,

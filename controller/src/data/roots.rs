@@ -1,4 +1,4 @@
-//! Root objects as snapshots and journal pages have them: read back checked, taken only from their signer, put once.
+//! Root objects of snapshots and journal pages: verified reads, checks of the signer, and write-once storage.
 
 use super::Data;
 use crate::{
@@ -16,16 +16,17 @@ use holdfast_repo::RootClear;
 use holdfast_store::{Finished, ObjectName, Store};
 use std::sync::Arc;
 
-/// The refusal of a root that its session may not hand in.
-pub(super) fn denied<T>(why: impl std::fmt::Display) -> Result<T> {
+/// Returns the error for a root that its session may not submit.
+pub(super) fn denied<T>(reason: impl std::fmt::Display) -> Result<T> {
     Err(Error::refused(
         ErrorKind::Denied,
-        format!("the root was rejected: {why}"),
+        format!("the root was rejected: {reason}"),
     ))
 }
 
 impl Data {
-    /// Decodes a root: signed by the session's agent, and of the session's kind, vault and source.
+    /// Decodes a root, and checks that the session's agent signed it and that its kind, vault and source match the
+    /// session.
     pub(super) fn decode_root(&self, session: &Session, bytes: &[u8]) -> Result<RootClear> {
         let clear = RootClear::decode(bytes)?;
         let agent = self.parts.catalog.view().agent(&session.agent)?;
@@ -48,7 +49,7 @@ impl Data {
         Ok(clear)
     }
 
-    /// Reads what chunks of a vault link to.
+    /// Returns a reader for the links of the vault's nodes.
     pub(super) fn link_reader(&self, vault: VaultId) -> LinkReader {
         LinkReader {
             store: Arc::clone(&self.parts.store),
@@ -84,7 +85,8 @@ impl Data {
             .await)
     }
 
-    /// Stores a root under its name. Another root that is there stays: what came of it is not known.
+    /// Stores a root under its name. A different existing root is not replaced, because the outcome of its proposal is
+    /// unknown.
     async fn put_root(&self, name: &ObjectName, root: &Bytes) -> Result<()> {
         if self.parts.store.put(name, root.clone()).await? == Finished::AlreadyThere
             && self.parts.store.get(name, limits::ROOT_MAX).await? != *root
@@ -97,7 +99,7 @@ impl Data {
         Ok(())
     }
 
-    /// Deletes a root that the catalog will never know. Only for one whose refusal is final.
+    /// Deletes a root that the catalog will never record. Call this only after a final refusal.
     pub(super) async fn take_root_back(&self, name: &ObjectName) {
         // A cluster member stores a root only after it was committed, possibly by a later leader.
         if !matches!(self.parts.catalog.view().roster(), Ok(None)) {
@@ -109,8 +111,8 @@ impl Data {
     }
 }
 
-/// Whether the catalog refused a root only since packs of its vault were lost after it had been checked. Its agent need not know: it is
-/// checked again.
+/// Whether the catalog refused a root only because packs of its vault were lost after the check. The caller then checks
+/// again, without involving the agent.
 pub(super) fn is_outdated(
     view: &CatalogView,
     vault: VaultId,
@@ -125,8 +127,8 @@ pub(super) fn is_outdated(
     Ok(is_outdated)
 }
 
-/// Whether no later entry can bring what was refused: the catalog itself refused it. Whoever stopped waiting, for a quorum or
-/// for room on the disk of the log, does not know, and the entry may still come.
+/// Whether the catalog itself refused the proposal, so that it can never take effect. After a timeout, a missing quorum
+/// or a full log disk, the outcome is unknown and the entry may still be committed.
 pub(super) fn is_final(error: &Error) -> bool {
     let is_known = !matches!(
         error.kind(),
@@ -135,7 +137,7 @@ pub(super) fn is_final(error: &Error) -> bool {
     matches!(error, Error::Refused(_)) && is_known
 }
 
-/// The ids of missing chunks, one after the other.
+/// Concatenates the IDs of the missing chunks.
 pub(super) fn missing_to_wire(missing: &closure::Missing) -> Bytes {
     missing.ids.iter().flat_map(|id| id.0).collect::<Vec<u8>>().into()
 }

@@ -23,26 +23,26 @@ const BLOCK: u64 = 1 << 20;
 pub(super) struct LastFrame {
     agent: Name,
     range: StreamRange,
-    /// Sessions that were opened after this catalog index can read it.
+    /// Sessions that were opened after this catalog index can read the frame.
     index: u64,
 }
 
 type Slot = Arc<AsyncMutex<Option<LastFrame>>>;
 
-/// Delays all other frames and segments of a source.
+/// While held, blocks all other frames and segments of a source.
 pub(super) type Turn = OwnedMutexGuard<Option<LastFrame>>;
 
-/// Who submits a page.
+/// The agent and session that submit a page.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Submitter<'a> {
     pub agent: &'a Name,
     /// The catalog index at which its session was opened.
     pub opened_at: u64,
-    /// The page has the bytes that this agent has streamed.
+    /// Whether the page contains the bytes that this agent itself streamed.
     pub is_follower: bool,
 }
 
-/// Exists for one tenure, with one entry for each streamed PostgreSQL source.
+/// Ordering state for one tenure (a leader's period of service), with one entry per streamed PostgreSQL source.
 pub(super) struct SegmentOrder {
     /// The catalog index at the start of the tenure. Nothing is known about earlier frames.
     since: u64,
@@ -50,9 +50,9 @@ pub(super) struct SegmentOrder {
 }
 
 impl SegmentOrder {
-    pub(super) fn new(since: u64) -> Self {
+    pub(super) fn new(start_index: u64) -> Self {
         Self {
-            since,
+            since: start_index,
             sources: Mutex::default(),
         }
     }
@@ -61,7 +61,7 @@ impl SegmentOrder {
         Arc::clone(self.sources.lock().entry(source.clone()).or_default())
     }
 
-    /// The checks for a writer of a WAL stream.
+    /// Creates the checks for a writer of a WAL stream.
     pub(super) fn writer(&self, source: &SourceRef, agent: &Name) -> FrameCheck {
         FrameCheck {
             slot: self.slot(source),
@@ -70,7 +70,8 @@ impl SegmentOrder {
         }
     }
 
-    /// Admits a page. If it has segments, the turn must be held until the page is in the catalog or has been rejected.
+    /// Admits a page. If it has segments, the returned guard must be held until the page is in the catalog or has been
+    /// rejected.
     ///
     /// # Errors
     /// `Fenced` if WAL may have been streamed into one of the segments since the session was opened. The submitter then
@@ -86,22 +87,22 @@ impl SegmentOrder {
         if segments.is_empty() {
             return Ok(None);
         }
-        let turn = self.slot(source).lock_owned().await;
+        let guard = self.slot(source).lock_owned().await;
         let was_missed = |last: &LastFrame| {
             let frame = last.range;
-            let holds = |segment: &StreamRange| {
+            let overlaps = |segment: &StreamRange| {
                 segment.stream == frame.stream && frame.start < segment.end && segment.start < frame.end
             };
             let is_own = submitter.is_follower && last.agent == *submitter.agent;
-            !is_own && last.index >= submitter.opened_at && segments.iter().any(holds)
+            !is_own && last.index >= submitter.opened_at && segments.iter().any(overlaps)
         };
         let is_unknown = submitter.opened_at <= self.since && !submitter.is_follower;
-        if is_unknown || turn.as_ref().is_some_and(was_missed) {
+        if is_unknown || guard.as_ref().is_some_and(was_missed) {
             let text =
                 "WAL may have been streamed into this segment since the session began; open a new session";
             return Err(Error::refused(ErrorKind::Fenced, text));
         }
-        Ok(Some(turn))
+        Ok(Some(guard))
     }
 }
 
@@ -109,7 +110,7 @@ impl SegmentOrder {
 pub(super) struct FrameCheck {
     slot: Slot,
     agent: Name,
-    /// The catalog index at which this block of this stream was last found outside every stored segment.
+    /// The catalog index, stream and block for which the last lookup found no stored segment.
     clear: Option<(u64, StreamId, u64)>,
 }
 
@@ -133,7 +134,7 @@ impl FrameCheck {
         let Some(last) = ranges().next_back() else {
             return Ok(None);
         };
-        let mut turn = Arc::clone(&self.slot).lock_owned().await;
+        let mut guard = Arc::clone(&self.slot).lock_owned().await;
         let index = view.applied_index();
         for range in ranges() {
             let block = |offset: u64| Some((index, range.stream, offset / BLOCK));
@@ -145,12 +146,12 @@ impl FrameCheck {
                 self.clear = block(range.end - 1);
             }
         }
-        *turn = Some(LastFrame {
+        *guard = Some(LastFrame {
             agent: self.agent.clone(),
             range: last,
             index,
         });
-        Ok(Some(Admitted { turn, view }))
+        Ok(Some(Admitted { turn: guard, view }))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Sessions as the leader keeps them beside the catalog: their leases.
+//! Session state that the leader keeps outside the catalog: the leases.
 
 mod leases;
 

@@ -1,7 +1,9 @@
-//! Whether WAL of a source may wait in an agent's spool: what the catalog noted, and what the agents say now.
+//! Determines whether a source has WAL waiting in an agent's spool, from the catalog's spool records and the agents'
+//! current reports.
 //!
-//! **Architecture invariant.** A journal is called complete only when each agent whose spool may hold more of it has said, after
-//! it was asked, that there is nothing. Its word from before the question does not count: it may have taken WAL in since.
+//! **Architecture invariant.** A journal is reported as complete only after every agent whose spool may hold more WAL
+//! has been asked and has replied that the spool is empty. An earlier report does not count, because the agent may have
+//! spooled WAL since.
 
 use crate::{
     catalog::{CatalogView, Queries, model::Tail},
@@ -11,33 +13,34 @@ use crate::{
 use holdfast_core::{ErrorKind, Name, SourceRef, count_of};
 use holdfast_proto::v1::{JournalTail, Queue};
 
-/// The tails of a source's journal, each agent asked now. One that asks itself has looked into its own spool.
+/// Asks the agent of each spool record of the source's journal for its current state. The requesting agent's own spool
+/// is omitted, because the agent has already checked it.
 pub(crate) async fn ask(
     view: &CatalogView,
     fleet: &dyn Fleet,
     source: &SourceRef,
-    asking: Option<&Name>,
+    requester: Option<&Name>,
 ) -> Result<Vec<JournalTail>> {
     let journal = view.source(source)?.and_then(|source| source.journal);
-    let mut tails = Vec::new();
-    for tail in journal.map(|journal| journal.tails).unwrap_or_default() {
-        let report = fleet.ask_queues(&tail.agent).await;
+    let mut spools = Vec::new();
+    for record in journal.map(|journal| journal.tails).unwrap_or_default() {
+        let report = fleet.ask_queues(&record.agent).await;
         let queue =
-            queue_of(report.as_ref(), &tail.agent, source).filter(|queue| queue.mark == tail.mark[..]);
-        let is_own = asking == Some(&tail.agent);
+            queue_of(report.as_ref(), &record.agent, source).filter(|queue| queue.mark == record.mark[..]);
+        let is_own = requester == Some(&record.agent);
         if is_own && queue.is_some() {
             continue;
         }
         let state = judge(report.is_some(), queue);
-        tails.push(to_wire(tail, state));
+        spools.push(to_wire(record, state));
     }
-    Ok(tails)
+    Ok(spools)
 }
 
-/// Marks of spools of that agent that may be given up.
+/// Returns the marks of the agent's spools that may be abandoned.
 ///
 /// # Errors
-/// `Conflict` when the agent shows the only one: then it is there.
+/// `Conflict` if the agent reports that it still has the only recorded spool.
 pub(crate) async fn to_give_up(
     view: &CatalogView,
     fleet: &dyn Fleet,
@@ -45,17 +48,20 @@ pub(crate) async fn to_give_up(
     agent: &Name,
 ) -> Result<Vec<[u8; 16]>> {
     let journal = view.source(source)?.and_then(|source| source.journal);
-    let tails = journal.map(|journal| journal.tails).unwrap_or_default();
-    let mut tails = tails.into_iter().filter(|tail| tail.agent == *agent).peekable();
-    if tails.peek().is_none() {
+    let records = journal.map(|journal| journal.tails).unwrap_or_default();
+    let mut records = records
+        .into_iter()
+        .filter(|record| record.agent == *agent)
+        .peekable();
+    if records.peek().is_none() {
         return Ok(Vec::new());
     }
-    // A host that was joined anew may have a spool of its own beside the one that was lost.
+    // A host that joined again may have a new spool in addition to the lost one.
     let report = fleet.ask_queues(agent).await;
-    let shown = queue_of(report.as_ref(), agent, source).map(|queue| &queue.mark[..]);
-    let lost = tails
-        .map(|tail| tail.mark)
-        .filter(|mark| shown != Some(&mark[..]));
+    let reported_mark = queue_of(report.as_ref(), agent, source).map(|queue| &queue.mark[..]);
+    let lost = records
+        .map(|record| record.mark)
+        .filter(|mark| reported_mark != Some(&mark[..]));
     let lost: Vec<[u8; 16]> = lost.collect();
     if lost.is_empty() {
         let text = format!(
@@ -66,45 +72,45 @@ pub(crate) async fn to_give_up(
     Ok(lost)
 }
 
-fn to_wire(tail: Tail, (is_open, why): (bool, String)) -> JournalTail {
+fn to_wire(record: Tail, (is_open, reason): (bool, String)) -> JournalTail {
     let Tail {
         agent,
         incarnation: _,
         mark: _,
         opened_at,
-    } = tail;
+    } = record;
     JournalTail {
         agent: agent.to_string(),
         opened_at,
         is_open,
-        why,
+        why: reason,
     }
 }
 
-/// Whether an agent's spool may hold something, and how that is known.
+/// Returns whether an agent's spool may hold WAL, and the reason.
 fn judge(has_answered: bool, queue: Option<&Queue>) -> (bool, String) {
     let Some(queue) = queue else {
-        let why = if has_answered {
+        let reason = if has_answered {
             "the agent no longer has that spool: its state was lost, or its host joined again"
         } else {
             "the agent is offline, so the content of its spool is unknown"
         };
-        return (true, why.into());
+        return (true, reason.into());
     };
     match (queue.spool_files, queue.aside_files) {
         (0, 0) => (false, "its spool is empty".into()),
-        (waiting, 0) => (
+        (pending, 0) => (
             true,
             format!(
-                "its spool has {waiting}",
-                waiting = count_of(waiting, "pending file")
+                "its spool has {pending}",
+                pending = count_of(pending, "pending file")
             ),
         ),
-        (waiting, aside) => (
+        (pending, aside) => (
             true,
             format!(
-                "its spool has {waiting} and {aside} set aside",
-                waiting = count_of(waiting, "pending file"),
+                "its spool has {pending} and {aside} set aside",
+                pending = count_of(pending, "pending file"),
                 aside = count_of(aside, "damaged or rejected file")
             ),
         ),

@@ -29,21 +29,21 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Time for a writer to send its first request.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// A group commit takes no further request once it has this many bytes.
+/// A group commit accepts no more requests once it has this many bytes.
 const GROUP_BYTES: u64 = 1 << 20;
-/// Acknowledgements that wait for a writer that does not read them.
+/// Maximum number of acknowledgements queued for a writer that does not read them.
 const RESPONSES_QUEUED: usize = 16;
 /// How often an idle writer's session is checked.
 const IDLE_CHECK: Duration = Duration::from_secs(1);
-/// How long an append waits for a full tail to be trimmed, and how often it looks.
+/// How long an append waits for a full tail to be trimmed, and how often it polls.
 const FULL_TIMEOUT: Duration = Duration::from_secs(60);
 const FULL_POLL: Duration = Duration::from_millis(100);
-/// A reader that takes nothing for this long loses its call, so that its memory is freed.
+/// The call is aborted if the reader accepts nothing for this long, to free its memory.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
-/// A response to a reader takes no further frame once it has this many bytes.
+/// A response to a reader accepts no more frames once it has this many bytes.
 const RESPONSE_BYTES: usize = 1 << 20;
 
-/// The stream service of a tenure.
+/// The stream service. One instance exists per tenure of the leader.
 #[derive(Clone)]
 pub(crate) struct Streams {
     data: Data,
@@ -51,7 +51,7 @@ pub(crate) struct Streams {
     stop: CancellationToken,
 }
 
-/// One call of `AppendStream`.
+/// The state of one `AppendStream` call.
 struct Appender {
     service: Streams,
     peer: access::Agent,
@@ -59,7 +59,7 @@ struct Appender {
     is_synchronous: bool,
     writer: WriterSlot,
     version: Version,
-    /// Only for WAL.
+    /// Set only for WAL streams.
     frame_check: Option<FrameCheck>,
     /// The member sites that the source's policy requires.
     sites: Vec<Name>,
@@ -90,7 +90,7 @@ impl Streams {
         let first =
             first.map_err(|_| Error::refused(ErrorKind::Timeout, "the first request did not arrive"))?;
         let first = first.map_err(interrupted)?.unwrap_or_default();
-        let Some(shown) = first.session.filter(|_| first.frames.is_empty()) else {
+        let Some(session_ref) = first.session.filter(|_| first.frames.is_empty()) else {
             return Err(invalid(
                 "the first request must specify a session and contain no frames",
             ));
@@ -98,7 +98,7 @@ impl Streams {
         let (catalog, tails) = (&self.data.parts.catalog, self.mirror.tails().await);
         let (mut applied, view) = (catalog.subscribe(), catalog.view());
         applied.mark_changed();
-        let session = self.data.open_session(&peer, Some(&shown)).await?;
+        let session = self.data.open_session(&peer, Some(&session_ref)).await?;
         let name = &session.source;
         let source = view.source(name)?;
         let source = source
@@ -115,8 +115,8 @@ impl Streams {
                 "this session cannot append to a stream of {name}"
             )));
         }
-        // Again, because a reset between the two reads has closed the session.
-        self.data.open_session(&peer, Some(&shown)).await?;
+        // Check the session again, because a reset between the two reads would have closed it.
+        self.data.open_session(&peer, Some(&session_ref)).await?;
         let sites = replicas::stream_sites(&view, name, first.is_synchronous)?;
         let writer = tails
             .entry(&id)?
@@ -131,7 +131,7 @@ impl Streams {
             frame_check,
             service: self.clone(),
             peer,
-            shown,
+            shown: session_ref,
             is_synchronous: first.is_synchronous,
             writer,
             version,
@@ -159,7 +159,7 @@ impl Streams {
             generation: request.generation.unwrap_or(source.generation().0),
         };
         let tails = self.mirror.tails().await;
-        // A deleted source of the same name may have left it.
+        // Ignore a tail left by a deleted source of the same name.
         let tail = tails
             .get(&id)
             .filter(|tail| tail.state().claim.is_none_or(|claim| claim >= source.created_at));
@@ -194,13 +194,13 @@ impl Streams {
                 }
             }
         });
-        // A call that was cut short must not end like a complete one.
+        // An interrupted call must end with an error, so that it does not look complete.
         let end = sending.into_stream().filter_map(|is_complete| async move {
-            let cut = Error::refused(
+            let error = Error::refused(
                 ErrorKind::Unavailable,
                 "the read of the stream tail was interrupted",
             );
-            (!matches!(is_complete, Ok(true))).then(|| Err(to_status(&cut)))
+            (!matches!(is_complete, Ok(true))).then(|| Err(to_status(&error)))
         });
         Ok(ReceiverStream::new(receiver).chain(end).boxed())
     }
@@ -231,7 +231,7 @@ impl Appender {
                     }
                 }
             }
-            // Group commit: whatever arrived during the last sync shares the next one.
+            // Group commit: all requests that arrived during the last sync share the next one.
             let (mut len, mut ended) = (encoded_len(&frames), None);
             while len < GROUP_BYTES && ended.is_none() {
                 match requests.message().now_or_never() {
@@ -363,7 +363,7 @@ impl StreamService for Streams {
     }
 }
 
-/// Adds the frames of a request, and returns the bytes that they take in a file.
+/// Appends the request's frames to `frames`, and returns their encoded size in a tail file.
 fn decode(request: &pb::AppendStreamRequest, frames: &mut Vec<Frame>) -> Result<u64> {
     let first = frames.len();
     for bytes in &request.frames {

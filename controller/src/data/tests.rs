@@ -53,7 +53,7 @@ async fn what_goes_in_comes_out_and_the_next_run_builds_on_it() {
     assert!(!world.send(&session, &pack).await.unwrap());
     assert!(
         world.send(&session, &pack).await.unwrap(),
-        "a second time it is there already"
+        "the second upload finds the pack stored"
     );
     assert_eq!(known(&world, &session, &files).await, [true; 40]);
     let root = world.root(&session, &opened, &[top.id]);
@@ -63,7 +63,7 @@ async fn what_goes_in_comes_out_and_the_next_run_builds_on_it() {
         (opened.snapshot.clone(), 0)
     );
     let again = world.commit(&session, root.clone()).await.unwrap();
-    assert_eq!(again, committed, "a lost answer is given again");
+    assert_eq!(again, committed, "a repeated commit gets the same response");
     world.finish(&session).await;
 
     let mut wanted = files.clone();
@@ -85,33 +85,33 @@ async fn what_goes_in_comes_out_and_the_next_run_builds_on_it() {
         assert_eq!(
             (header.id, header.blob_len()),
             (link.id, blob.blob.len()),
-            "in the order asked"
+            "blobs arrive in request order"
         );
         assert_eq!(blob.pack.as_ref(), pack.0.as_bytes());
     }
-    assert!(blobs[41].blob.is_empty(), "what is not stored is empty");
-    let here = pb::FetchRequest {
+    assert!(blobs[41].blob.is_empty(), "a missing blob is returned empty");
+    let same_store = pb::FetchRequest {
         read_here: Bytes::copy_from_slice(world.store.id().as_bytes()),
         ..request.clone()
     };
-    let places = fetch(&world, here).await.unwrap();
-    for (place, blob) in places.iter().zip(&blobs[..41]) {
-        assert!(place.blob.is_empty(), "who reads the store itself is told where");
+    let locations = fetch(&world, same_store).await.unwrap();
+    for (location, blob) in locations.iter().zip(&blobs[..41]) {
+        assert!(location.blob.is_empty(), "a direct reader gets only locations");
         let name = holdfast_store::ObjectName::pack(&pack.0);
         let range = world
             .store
-            .get_range(&name, place.offset.into(), place.len as usize);
+            .get_range(&name, location.offset.into(), location.len as usize);
         assert_eq!(
-            (range.await.unwrap(), &place.pack),
+            (range.await.unwrap(), &location.pack),
             (blob.blob.clone(), &blob.pack)
         );
     }
-    assert_eq!((places.len(), places[41].len), (42, 0));
-    let elsewhere = pb::FetchRequest {
+    assert_eq!((locations.len(), locations[41].len), (42, 0));
+    let other_store = pb::FetchRequest {
         read_here: Bytes::from_static(b"of another store"),
         ..request.clone()
     };
-    assert_eq!(fetch(&world, elsewhere).await.unwrap(), blobs);
+    assert_eq!(fetch(&world, other_store).await.unwrap(), blobs);
     let headers = fetch(
         &world,
         pb::FetchRequest {
@@ -139,21 +139,25 @@ async fn what_goes_in_comes_out_and_the_next_run_builds_on_it() {
 async fn a_commit_needs_everything_below_its_root() {
     let world = World::new().await;
     let (opened, session) = world.open("web1").await;
-    let mut elsewhere = Packer::new(VAULT);
-    let lost: Vec<Link> = (0..3)
-        .map(|n| elsewhere.data(&format!("lost {n}"), 100))
-        .collect();
+    let mut unsent = Packer::new(VAULT);
+    let missing_links: Vec<Link> = (0..3).map(|n| unsent.data(&format!("lost {n}"), 100)).collect();
     let mut packer = Packer::new(VAULT);
-    let kept = packer.data("kept", 100);
-    let absent = packer.absent_node(&[kept]);
-    let inner = packer.node(&[kept, lost[0], lost[1], lost[0], absent]);
-    let top = packer.node(&[inner, kept, lost[2]]);
+    let stored = packer.data("kept", 100);
+    let absent = packer.absent_node(&[stored]);
+    let inner = packer.node(&[
+        stored,
+        missing_links[0],
+        missing_links[1],
+        missing_links[0],
+        absent,
+    ]);
+    let top = packer.node(&[inner, stored, missing_links[2]]);
     world.send(&session, &packer.finish()).await.unwrap();
     let root = world.root(&session, &opened, &[top.id]);
-    let answer = world.commit(&session, root.clone()).await.unwrap();
-    assert!(answer.snapshot.is_empty());
-    let mut missing: Vec<_> = answer.missing.chunks(32).map(<[u8]>::to_vec).collect();
-    let mut expected: Vec<_> = lost
+    let response = world.commit(&session, root.clone()).await.unwrap();
+    assert!(response.snapshot.is_empty());
+    let mut missing: Vec<_> = response.missing.chunks(32).map(<[u8]>::to_vec).collect();
+    let mut expected: Vec<_> = missing_links
         .iter()
         .chain([&absent])
         .map(|link| link.id.0.to_vec())
@@ -161,9 +165,9 @@ async fn a_commit_needs_everything_below_its_root() {
     missing.sort();
     expected.sort();
     assert_eq!(
-        (missing, answer.missing_count),
+        (missing, response.missing_count),
         (expected, 4),
-        "each once, nothing else"
+        "each missing ID is listed once"
     );
     assert_eq!(
         world.store.list(Area::Roots, None, 1).await.unwrap(),
@@ -171,14 +175,14 @@ async fn a_commit_needs_everything_below_its_root() {
         "no root before the check"
     );
 
-    // Only the missing data comes; then the missing node.
-    world.send(&session, &elsewhere.finish()).await.unwrap();
+    // Upload the missing data first, then the missing node.
+    world.send(&session, &unsent.finish()).await.unwrap();
     assert_eq!(
         world.commit(&session, root.clone()).await.unwrap().missing_count,
         1
     );
     let mut node = Packer::new(VAULT);
-    node.node(&[kept]);
+    node.node(&[stored]);
     world.send(&session, &node.finish()).await.unwrap();
     assert_eq!(world.commit(&session, root).await.unwrap().missing_count, 0);
 }
@@ -188,19 +192,22 @@ async fn many_missing_ids_are_all_named_at_once() {
     let world = World::new().await;
     let (opened, session) = world.open("web1").await;
     let mut packer = Packer::new(VAULT);
-    let far: Vec<Link> = (0..1500_u32)
+    let absent: Vec<Link> = (0..1500_u32)
         .map(|n| Link {
             id: ChunkId(*blake3::hash(&n.to_le_bytes()).as_bytes()),
             is_node: n % 2 == 0,
         })
         .collect();
-    let top = packer.node(&far);
+    let top = packer.node(&absent);
     world.send(&session, &packer.finish()).await.unwrap();
-    let answer = world
+    let response = world
         .commit(&session, world.root(&session, &opened, &[top.id]))
         .await
         .unwrap();
-    assert_eq!((answer.missing_count, answer.missing.len()), (1500, 1500 * 32));
+    assert_eq!(
+        (response.missing_count, response.missing.len()),
+        (1500, 1500 * 32)
+    );
 }
 
 #[tokio::test]
@@ -225,13 +232,13 @@ async fn the_walk_of_a_changed_tree_reads_differing_paths_only() {
     let top = packer.node(&changed);
     world.send(&session, &packer.finish()).await.unwrap();
     let before = world.faults.count(Step::Read);
-    let answer = world
+    let response = world
         .commit(&session, world.root(&session, &opened, &[top.id]))
         .await
         .unwrap();
-    assert_eq!(answer.missing_count, 0);
+    assert_eq!(response.missing_count, 0);
     let reads = world.faults.count(Step::Read) - before;
-    // The parent's root; both top nodes; both versions of one directory.
+    // Expected reads: the parent's root, both top nodes, and both versions of one directory.
     assert!(reads <= 5, "{reads} reads");
 }
 
@@ -265,7 +272,7 @@ async fn roots_that_are_not_the_sessions_are_refused() {
     let mut root = world.root(&session, &opened, &[top.id]);
     root[200] ^= 1;
     assert!(world.commit(&session, root).await.is_err(), "a changed root");
-    // Another world signs with a key that this catalog does not know.
+    // A second `World` signs with a key that this catalog does not know.
     let forged = World::new().await.root(&session, &opened, &[top.id]);
     assert_eq!(
         kind(world.commit(&session, forged).await),
@@ -288,7 +295,7 @@ async fn sessions_are_the_callers_open_and_fenced() {
     assert_eq!(
         kind(world.try_open("web1").await),
         ErrorKind::Conflict,
-        "one at a time"
+        "a source has one session at a time"
     );
     let (pack, _, files) = tree("a", 3, 100);
     let query = |reference| pb::QueryRequest {
@@ -326,11 +333,11 @@ async fn sessions_are_the_callers_open_and_fenced() {
     );
 
     world.clock.advance(limits::LEASE_TTL + Duration::from_secs(1));
-    let slept = world.data.known(&peer("web1"), query(shown(&session))).await;
+    let expired = world.data.known(&peer("web1"), query(shown(&session))).await;
     assert_eq!(
-        kind(slept),
+        kind(expired),
         ErrorKind::Fenced,
-        "its lease is over although nobody noted it"
+        "the lease has expired, although the catalog has not recorded that"
     );
     world
         .propose(Command::ExpireSession {
@@ -342,7 +349,7 @@ async fn sessions_are_the_callers_open_and_fenced() {
     assert_eq!(
         world.store.list(Area::Packs, None, 9).await.unwrap(),
         [],
-        "what was refused does not stay"
+        "a refused pack is not stored"
     );
     assert_eq!(kind(world.commit(&session, Vec::new()).await), ErrorKind::Fenced);
 }
@@ -384,10 +391,10 @@ async fn vaults_are_kept_apart() {
         ErrorKind::NotFound
     );
     for reader in [access::Reader::Agent(peer("web1")), access::Reader::Admin] {
-        let answer = world.data.root(&reader, request.clone()).await.unwrap();
+        let response = world.data.root(&reader, request.clone()).await.unwrap();
         assert_eq!(
-            Root::hash(&answer.root).as_slice(),
-            answer.snapshot.unwrap().root_hash.as_ref()
+            Root::hash(&response.root).as_slice(),
+            response.snapshot.unwrap().root_hash.as_ref()
         );
     }
 }
@@ -493,7 +500,7 @@ async fn malformed_calls_are_refused() {
     assert_eq!(
         kind(world.data.open(&peer("other"), request).await),
         ErrorKind::Denied,
-        "another's source"
+        "another agent's source"
     );
 }
 
@@ -503,7 +510,7 @@ async fn a_full_disk_refuses_packs_and_nothing_else() {
     let (opened, session) = world.open("web1").await;
     let (pack, top, _) = tree("a", 3, 1000);
     world.send(&session, &pack).await.unwrap();
-    let starved = Ingest::new(
+    let full = Ingest::new(
         world.store.clone(),
         world.index.clone(),
         &world.catalog,
@@ -515,9 +522,12 @@ async fn a_full_disk_refuses_packs_and_nothing_else() {
         len: next.1.len() as u64,
     };
     let frames = futures::stream::iter([Ok(Bytes::from(next.1.clone()))]);
-    let error = starved.receive(&session, announced, 0, frames).await.unwrap_err();
+    let error = full.receive(&session, announced, 0, frames).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoSpace);
-    assert!(error.to_string().contains("gc"), "it says what to do: {error}");
+    assert!(
+        error.to_string().contains("gc"),
+        "the error suggests a remedy: {error}"
+    );
     world.faults.at(
         holdfast_store::fault::Step::Write,
         1,

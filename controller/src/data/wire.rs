@@ -1,4 +1,4 @@
-//! Between wire messages and the catalog's records, at the edge and nowhere else.
+//! Converts between the data service's wire messages and catalog records. Conversion happens only at this boundary.
 
 use crate::{
     catalog::model::{FileCount, Problem, Snapshot, WalRange, segment_of},
@@ -26,7 +26,7 @@ pub(super) fn source(source: Option<pb::SourceRef>) -> Result<SourceRef> {
     })
 }
 
-/// Ids that stand one behind the other, no more than a query may hold.
+/// Parses concatenated chunk IDs, up to the limit for one query.
 pub(super) fn chunk_ids(bytes: &Bytes) -> Result<Vec<ChunkId>> {
     let (ids, rest) = bytes.as_chunks::<{ ChunkId::LEN }>();
     if !rest.is_empty() {
@@ -48,7 +48,7 @@ pub(super) fn chunk_ids(bytes: &Bytes) -> Result<Vec<ChunkId>> {
     Ok(ids.iter().map(|id| ChunkId(*id)).collect())
 }
 
-/// At most so many of them, with texts of bounded length.
+/// Converts at most `max` problems, truncating their texts.
 pub(super) fn problems(problems: Vec<pb::Problem>, max: usize) -> Vec<Problem> {
     problems
         .into_iter()
@@ -60,7 +60,7 @@ pub(super) fn problems(problems: Vec<pb::Problem>, max: usize) -> Vec<Problem> {
         .collect()
 }
 
-/// File counts, likewise.
+/// Converts file counts, limiting their number and the length of their paths.
 pub(super) fn file_counts(counts: Vec<pb::FileCount>) -> Vec<FileCount> {
     let convert = |pb::FileCount { path, files, is_lost }| FileCount {
         path: String::from_utf8_lossy(&path[..path.len().min(limits::PROBLEM_TEXT_MAX)]).into_owned(),
@@ -74,7 +74,7 @@ pub(super) fn file_counts(counts: Vec<pb::FileCount>) -> Vec<FileCount> {
         .collect()
 }
 
-/// Texts, likewise.
+/// Returns at most `max` texts, each truncated.
 pub(super) fn texts(texts: Vec<String>, max: usize) -> Vec<String> {
     let texts = texts.into_iter().take(max);
     texts
@@ -82,7 +82,7 @@ pub(super) fn texts(texts: Vec<String>, max: usize) -> Vec<String> {
         .collect()
 }
 
-/// Less the lists that are for people, who ask elsewhere.
+/// Converts a snapshot, omitting the lists that are only for display. Users get those from another RPC.
 pub(super) fn snapshot(snapshot: &Snapshot) -> pb::Snapshot {
     pb::Snapshot {
         left_out: Vec::new(),
@@ -91,7 +91,7 @@ pub(super) fn snapshot(snapshot: &Snapshot) -> pb::Snapshot {
     }
 }
 
-/// The WAL of a backup: names of two segments.
+/// Validates and converts a backup's WAL range, given as the names of its first and last segments.
 pub(super) fn wal_range(wal: pb::WalRange) -> Result<WalRange> {
     let pb::WalRange {
         first,

@@ -1,4 +1,5 @@
-//! Tells people what is wrong: once, and again when it is over; and calls those who raise an alarm when nobody calls.
+//! Sends alerts: one when a problem appears and one when it is resolved. Also sends periodic reports, and pings
+//! external monitors that raise an alarm when the pings stop.
 
 mod channel;
 
@@ -19,36 +20,36 @@ use std::{
     time::Duration,
 };
 
-/// The channels of controller.toml by name.
+/// The notification channels of `controller.toml`, by name.
 pub type Channels = Arc<BTreeMap<Name, ChannelConfig>>;
 
-/// How often it is looked whether there is something to tell.
+/// How often to check whether there is anything to send.
 const LOOK: Duration = Duration::from_secs(2);
 const MINUTE_MS: u64 = 60_000;
-/// Longest time between two looks at everything while nothing changes.
+/// Maximum interval between two health checks while the catalog is unchanged.
 const LOOK_ANEW_MS: u64 = 5 * MINUTE_MS;
-/// What lasts no longer than this is nothing to wake somebody for, and what is over for less may come back.
+/// A problem must persist this long before it is alerted, and be absent this long before it is announced as resolved.
 const SETTLES_MS: u64 = 10 * MINUTE_MS;
-/// Most concerns listed in a report.
+/// Maximum number of concerns listed in a report.
 const REPORTED_MAX: usize = 200;
-/// In the place of a concern: the last report.
+/// The key that records the last periodic report among the sent alerts.
 const REPORT: &str = "report";
 
-/// Tells people.
+/// The duty that sends alerts, reports and pings.
 pub struct Tell {
     health: Health,
     channels: Channels,
     reports: Option<Schedule>,
     states: Vec<Channel>,
-    /// Since when each concern is there, or is gone.
+    /// Since when each current concern has been present, and since when each alerted concern has been absent.
     there: BTreeMap<String, UnixMillis>,
     gone: BTreeMap<String, UnixMillis>,
-    /// Applied index of the last look, and the time of the next.
+    /// The applied index at the last health check, and the time of the next.
     seen: (u64, UnixMillis),
 }
 
 impl Tell {
-    /// The duty over what can be wrong, for those channels.
+    /// Creates the duty. `reports` is the schedule of the periodic report, if any.
     #[must_use]
     pub fn new(health: Health, channels: Channels, reports: Option<Schedule>) -> Self {
         Self {
@@ -65,31 +66,32 @@ impl Tell {
         }
     }
 
-    /// Concerns that last, and keys of those that are over for good.
+    /// Returns the concerns that have persisted long enough to alert, and the keys of the alerts that count as
+    /// resolved.
     fn settle<'c>(
         &mut self,
         concerns: &'c [Concern],
-        told: &[Told],
+        alerted: &[Told],
         now: UnixMillis,
     ) -> (Vec<&'c Concern>, BTreeSet<String>) {
         let keys: BTreeSet<&str> = concerns.iter().map(|concern| concern.key.as_str()).collect();
         self.there.retain(|key, _| keys.contains(key.as_str()));
-        let alerts: BTreeSet<&String> = told.iter().map(|told| &told.key).collect();
+        let alerts: BTreeSet<&String> = alerted.iter().map(|alerted| &alerted.key).collect();
         self.gone
             .retain(|key, _| alerts.contains(key) && !keys.contains(key.as_str()));
-        let lasting = concerns.iter().filter(|concern| {
+        let persistent = concerns.iter().filter(|concern| {
             let since = self.there.entry(concern.key.clone()).or_insert(now);
             now.saturating_sub(*since) >= SETTLES_MS
         });
-        let lasting = lasting.collect();
-        let over = told
+        let persistent = persistent.collect();
+        let resolved = alerted
             .iter()
-            .filter(|told| told.key != REPORT && !keys.contains(told.key.as_str()));
-        let over = over.filter(|told| {
-            let since = self.gone.entry(told.key.clone()).or_insert(now);
+            .filter(|alerted| alerted.key != REPORT && !keys.contains(alerted.key.as_str()));
+        let resolved = resolved.filter(|alerted| {
+            let since = self.gone.entry(alerted.key.clone()).or_insert(now);
             now.saturating_sub(*since) >= SETTLES_MS
         });
-        (lasting, over.map(|told| told.key.clone()).collect())
+        (persistent, resolved.map(|alerted| alerted.key.clone()).collect())
     }
 }
 
@@ -105,21 +107,21 @@ impl Duty for Tell {
         (!texts.is_empty()).then(|| texts.join("; "))
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         if self.channels.is_empty() || (self.seen.0 == view.applied_index() && now < self.seen.1) {
             return Ok(Next::idle(LOOK));
         }
         let report = self.health.look().await?;
         let policies = Policies::read(&view)?;
-        let mut told: BTreeMap<String, Told> = view
+        let mut alerted: BTreeMap<String, Told> = view
             .told()?
             .into_iter()
-            .map(|told| (told.key.clone(), told))
+            .map(|alerted| (alerted.key.clone(), alerted))
             .collect();
-        let known: Vec<Told> = told
+        let known: Vec<Told> = alerted
             .values()
-            .filter(|told| may_resolve(told, &report))
+            .filter(|alerted| may_resolve(alerted, &report))
             .cloned()
             .collect();
         let concerns: Vec<Concern> = report
@@ -134,15 +136,15 @@ impl Duty for Tell {
             })
             .cloned()
             .collect();
-        let (lasting, over) = self.settle(&concerns, &known, now);
+        let (persistent, resolved) = self.settle(&concerns, &known, now);
         let cluster = view.meta()?.map(|meta| meta.name).unwrap_or_default();
-        let last_report = told.get(REPORT).cloned();
+        let last_report = alerted.get(REPORT).cloned();
         let mut changed = BTreeSet::new();
-        if self.reports.is_some() && !told.contains_key(REPORT) {
-            // The first one comes at the next planned time: then there is something to report.
-            let mut begin = report_record(now);
-            begin.channels.extend(self.channels.keys().cloned());
-            told.insert(REPORT.into(), begin);
+        if self.reports.is_some() && !alerted.contains_key(REPORT) {
+            // Send the first report at the next scheduled time, when there is something to report.
+            let mut initial = report_record(now);
+            initial.channels.extend(self.channels.keys().cloned());
+            alerted.insert(REPORT.into(), initial);
             changed.insert(REPORT.to_owned());
         }
         let mut sent = 0;
@@ -150,39 +152,40 @@ impl Duty for Tell {
             let name = channel.name.clone();
             channel.retry(now).await;
             if channel.config.is_ping() {
-                let wrong = lasting.iter().find(|concern| concern.is_broken);
-                let wrong = wrong.map(ToString::to_string);
-                // What is wrong and may be over soon is neither good news nor bad.
-                // A failed delivery does not count, because only another call can resolve it.
-                if wrong.is_some()
+                let failure = persistent.iter().find(|concern| concern.is_broken);
+                let failure = failure.map(ToString::to_string);
+                // While a critical problem is still too recent to alert, report neither success nor failure. A failed
+                // delivery does not count, because only another ping can resolve it.
+                if failure.is_some()
                     || !concerns
                         .iter()
                         .any(|concern| concern.is_broken && concern.key != MESSAGES)
                 {
-                    channel.ping(wrong.as_deref(), now).await;
+                    channel.ping(failure.as_deref(), now).await;
                 }
                 continue;
             }
-            let is_for = |concern: &&&Concern| {
+            let is_routed_here = |concern: &&&Concern| {
                 let plan = concern.source.as_ref().map(|source| view.source_plan(source));
                 let plan = plan.transpose().ok().flatten().flatten();
                 let notify = plan.and_then(|plan| policies.get(&plan.policy)?.policy.notify.as_ref());
-                // Where none of them is there any more, everybody is told.
+                // If none of the policy's channels exists any more, notify all channels.
                 notify.is_none_or(|names| {
                     names.contains(&name) || !names.iter().any(|name| self.channels.contains_key(name))
                 })
             };
-            let knows = |told: Option<&Told>| told.is_some_and(|told| told.channels.contains(&name));
-            let new: Vec<&Concern> = lasting
+            let was_sent =
+                |alerted: Option<&Told>| alerted.is_some_and(|alerted| alerted.channels.contains(&name));
+            let new: Vec<&Concern> = persistent
                 .iter()
-                .filter(is_for)
+                .filter(is_routed_here)
                 .filter(|concern| channel.config.accepts(concern.severity()))
-                .filter(|concern| !knows(told.get(&concern.key)))
+                .filter(|concern| !was_sent(alerted.get(&concern.key)))
                 .copied()
                 .collect();
-            let solved: Vec<&Told> = told
+            let solved: Vec<&Told> = alerted
                 .values()
-                .filter(|told| over.contains(&told.key) && told.channels.contains(&name))
+                .filter(|alerted| resolved.contains(&alerted.key) && alerted.channels.contains(&name))
                 .collect();
             let due = report_owed(self.reports.as_ref(), last_report.as_ref(), &name, now);
             let has_report = due.is_some();
@@ -192,11 +195,13 @@ impl Duty for Tell {
             let mut message = Message {
                 cluster: cluster.clone(),
                 new: new.iter().map(|concern| problem(concern)).collect(),
-                solved: solved.iter().map(|told| solved_problem(told)).collect(),
-                open: told
+                solved: solved.iter().map(|alerted| solved_problem(alerted)).collect(),
+                open: alerted
                     .values()
-                    .filter(|told| {
-                        told.key != REPORT && !over.contains(&told.key) && told.channels.contains(&name)
+                    .filter(|alerted| {
+                        alerted.key != REPORT
+                            && !resolved.contains(&alerted.key)
+                            && alerted.channels.contains(&name)
                     })
                     .count() as u64,
                 report: has_report.then(|| report_text(&report, now)),
@@ -207,14 +212,14 @@ impl Duty for Tell {
                 let problems = concerns.iter().filter(|concern| !concern.is_quiet).count();
                 message.open = message.open.max(problems.saturating_sub(new.len()) as u64);
             }
-            let solved: Vec<String> = solved.iter().map(|told| told.key.clone()).collect();
+            let solved: Vec<String> = solved.iter().map(|alerted| alerted.key.clone()).collect();
             if !channel.send(message, now).await {
                 continue;
             }
             sent += 1;
             for key in solved {
-                if let Some(told) = told.get_mut(&key) {
-                    told.channels.retain(|channel| *channel != name);
+                if let Some(alerted) = alerted.get_mut(&key) {
+                    alerted.channels.retain(|channel| *channel != name);
                 }
                 changed.insert(key);
             }
@@ -223,7 +228,7 @@ impl Duty for Tell {
                 .map(|concern| (concern.key.clone(), record(concern)));
             let last = has_report.then(|| (REPORT.to_owned(), report_record(due.unwrap_or(now))));
             for (key, fresh) in new.chain(last) {
-                let known = told.entry(key.clone()).or_insert_with(|| fresh.clone());
+                let known = alerted.entry(key.clone()).or_insert_with(|| fresh.clone());
                 if key == REPORT && known.since != fresh.since {
                     *known = fresh;
                 }
@@ -231,22 +236,26 @@ impl Duty for Tell {
                 changed.insert(key);
             }
         }
-        // Channels that are gone need not be told that something is over.
-        for told in told.values_mut().filter(|told| over.contains(&told.key)) {
-            let before = told.channels.len();
-            told.channels.retain(|name| self.channels.contains_key(name));
-            if told.channels.len() < before || told.channels.is_empty() {
-                changed.insert(told.key.clone());
+        // Channels that were removed from the configuration need no resolution notice.
+        for alerted in alerted
+            .values_mut()
+            .filter(|alerted| resolved.contains(&alerted.key))
+        {
+            let before = alerted.channels.len();
+            alerted.channels.retain(|name| self.channels.contains_key(name));
+            if alerted.channels.len() < before || alerted.channels.is_empty() {
+                changed.insert(alerted.key.clone());
             }
         }
-        let changed: Vec<Told> = changed.iter().filter_map(|key| told.get(key).cloned()).collect();
+        let changed: Vec<Told> = changed
+            .iter()
+            .filter_map(|key| alerted.get(key).cloned())
+            .collect();
         for batch in changed.chunks(TOLD_MAX) {
-            leading
-                .propose(Command::NoteTold { told: batch.to_vec() })
-                .await?;
+            leader.propose(Command::NoteTold { told: batch.to_vec() }).await?;
         }
         self.seen = (
-            leading.view().applied_index(),
+            leader.view().applied_index(),
             next_look(now, &self.there, &self.gone),
         );
         Ok(if sent > 0 {
@@ -269,27 +278,27 @@ fn may_resolve(alert: &Told, report: &Report) -> bool {
     })
 }
 
-/// When something settles next.
+/// The time of the next health check: when a concern next settles, or after the maximum interval.
 fn next_look(
     now: UnixMillis,
-    there: &BTreeMap<String, UnixMillis>,
-    gone: &BTreeMap<String, UnixMillis>,
+    present_since: &BTreeMap<String, UnixMillis>,
+    absent_since: &BTreeMap<String, UnixMillis>,
 ) -> u64 {
-    let settles = there
+    let settles = present_since
         .values()
-        .chain(gone.values())
+        .chain(absent_since.values())
         .map(|since| since + SETTLES_MS);
     let next = settles.filter(|at| *at > now).min();
     next.unwrap_or(u64::MAX).min(now + LOOK_ANEW_MS)
 }
 
-/// For when the report is planned that is due; none when none is.
+/// The scheduled time of the report that is due, if any.
 fn report_due(schedule: Option<&Schedule>, last: Option<&Told>, now: UnixMillis) -> Option<UnixMillis> {
     let due = schedule?.due(last?.since.min(now), now)?;
     Some(due.planned)
 }
 
-/// The planned time of the report that a channel has yet to receive.
+/// The scheduled time of the report that a channel has yet to receive.
 fn report_owed(
     schedule: Option<&Schedule>,
     last: Option<&Told>,
@@ -310,13 +319,13 @@ fn problem(concern: &Concern) -> Problem {
     }
 }
 
-fn solved_problem(told: &Told) -> Problem {
+fn solved_problem(alert: &Told) -> Problem {
     Problem {
-        subject: told.subject.clone(),
-        text: format!("resolved: {}", told.text),
+        subject: alert.subject.clone(),
+        text: format!("resolved: {}", alert.text),
         remedy: String::new(),
         severity: None,
-        since: told.since,
+        since: alert.since,
     }
 }
 
@@ -340,7 +349,7 @@ fn report_record(planned: UnixMillis) -> Told {
     }
 }
 
-/// Everything in a few lines, also when all is well: who reads nothing else knows from it that backups are made.
+/// Formats the periodic report. It is sent even when all is well, as confirmation that backups are running.
 pub(crate) fn report_text(report: &Report, now: UnixMillis) -> String {
     let counts = &report.counts;
     let states = Protection::ALL.map(|state| format!("{} {}", report.count(state), state.as_str()));

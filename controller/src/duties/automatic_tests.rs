@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a test waits after it has become due. WAL and copies follow a backup, and a new host usually has more first
 /// backups to run.
 const START_DELAY: Duration = Duration::from_secs(180);
-/// Most automatic tests that read from the cluster at once.
+/// Maximum number of automatic tests that run concurrently in the cluster.
 const CONCURRENT_MAX: usize = 4;
 
 /// Starts automatic test restores.
@@ -32,7 +32,7 @@ pub struct AutomaticTests {
 }
 
 impl AutomaticTests {
-    /// The duty for the connected agents.
+    /// Creates the duty. `fleet` provides the connected agents.
     #[must_use]
     pub fn new(fleet: Arc<dyn Fleet>) -> Self {
         Self {
@@ -66,7 +66,7 @@ impl AutomaticTests {
     }
 }
 
-/// A queued backup may wait for hours for its window, so it does not count.
+/// Whether `job` keeps `agent` busy. A queued backup may wait hours for its window, so it does not count.
 fn occupies(job: &Job, agent: &Name) -> bool {
     job.agent == *agent && (job.state != JobState::Queued || job.work != JobWork::Backup)
 }
@@ -77,8 +77,8 @@ impl Duty for AutomaticTests {
         "automatic test restores"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         let (mut ready, active) = (self.ready(&view, now)?, view.active_jobs(None)?);
         ready.retain(|(_, agent)| !active.iter().any(|job| occupies(job, agent)));
         let running = active
@@ -94,7 +94,7 @@ impl Duty for AutomaticTests {
             if started.contains_key(&agent) || running + started.len() >= CONCURRENT_MAX {
                 continue;
             }
-            // Whatever follows, this source is not considered again before another delay.
+            // Whatever the outcome, this source must wait for another delay before it is considered again.
             self.due_since.remove(&source.source);
             if recent.contains_key(&source.source) {
                 continue;
@@ -111,7 +111,7 @@ impl Duty for AutomaticTests {
                 source: source.source.clone(),
                 agent: agent.clone(),
             };
-            match leading.propose(command).await {
+            match leader.propose(command).await {
                 Ok(_) => drop(started.insert(agent, source.source.to_string())),
                 Err(error @ Error::Refused(_)) => {
                     tracing::warn!(source = %source.source, %error, "cannot start an automatic test restore");

@@ -14,19 +14,19 @@ use std::{collections::HashMap, time::Duration};
 
 /// How often the duty checks the followed sources.
 const LOOK: Duration = Duration::from_secs(1);
-/// The pause after a source's first such backup. It doubles with each further one, up to the maximum.
+/// The pause after a source's first base backup. It doubles after each further one, up to the maximum.
 const PAUSE_MS: u64 = 10_000;
 const PAUSE_MAX_MS: u64 = 3600 * 1000;
 
 /// Starts the backups that streams need.
 pub struct BaseBackups {
     health: Health,
-    /// When each source's last such backup was started, and the pause that follows it.
+    /// When this duty last started a backup of each source, and the pause that follows it.
     started: HashMap<SourceRef, (UnixMillis, u64)>,
 }
 
 impl BaseBackups {
-    /// The duty over the followers that `health` observes.
+    /// Creates the duty. `health` reports the state of the stream followers.
     #[must_use]
     pub fn new(health: Health) -> Self {
         Self {
@@ -42,12 +42,12 @@ impl Duty for BaseBackups {
         "base backups"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         self.started
             .retain(|_, (at, _)| now.abs_diff(*at) < 2 * PAUSE_MAX_MS);
         let sources: Vec<Source> = view.all(&[keys::SOURCE])?;
-        let mut begun = Vec::new();
+        let mut started_sources = Vec::new();
         for source in sources {
             let name = &source.source;
             let last = self.started.get(name).copied();
@@ -60,7 +60,8 @@ impl Duty for BaseBackups {
             };
             let job = JobId::generate();
             let command = match view.source_plan(name)? {
-                // As a run of the policy, its snapshot expires. Repeating the planned time leaves the schedule unchanged.
+                // Start it as a run of the policy, so that its snapshot expires. Repeating the planned time leaves the
+                // schedule unchanged.
                 Some(plan) => Command::RunPlanned {
                     job,
                     source: name.clone(),
@@ -74,12 +75,12 @@ impl Duty for BaseBackups {
                     agent,
                 },
             };
-            match leading.propose(command).await {
+            match leader.propose(command).await {
                 Ok(_) => {
                     let pause = last.map_or(PAUSE_MS, |(_, pause)| PAUSE_MAX_MS.min(2 * pause));
                     self.started.insert(name.clone(), (now, pause));
                     tracing::info!(source = %name, "starting a backup, because the stream has no base");
-                    begun.push(name.to_string());
+                    started_sources.push(name.to_string());
                 }
                 Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
                     tracing::debug!(source = %name, %refusal, "a base backup is waiting");
@@ -87,10 +88,13 @@ impl Duty for BaseBackups {
                 Err(error) => return Err(error),
             }
         }
-        Ok(if begun.is_empty() {
+        Ok(if started_sources.is_empty() {
             Next::idle(LOOK)
         } else {
-            Next::did(LOOK, format!("started the backup of {}", begun.join(", ")))
+            Next::did(
+                LOOK,
+                format!("started the backup of {}", started_sources.join(", ")),
+            )
         })
     }
 }

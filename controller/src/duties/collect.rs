@@ -1,4 +1,4 @@
-//! Frees the room of what was deleted, beside backups.
+//! Runs garbage collection automatically, concurrently with backups, to free the space of deleted data.
 
 use crate::{
     catalog::{Actor, Queries as _, split::Split},
@@ -11,25 +11,26 @@ use holdfast_net::retry::Backoff;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often it is looked whether there is something to free.
+/// How often to check whether a collection is due.
 const LOOK: Duration = Duration::from_secs(2);
-/// Least time between two looks at all deleted snapshots.
+/// Minimum interval between two scans of the deleted snapshots.
 const LOOK_ANEW_MS: u64 = 600_000;
-/// Least time between two collections.
+/// Minimum interval between two collections.
 const BETWEEN_MS: u64 = 24 * 3600 * 1000;
-/// Longest time between two.
+/// Maximum interval between two collections.
 const ANYWAY_MS: u64 = 7 * BETWEEN_MS;
-/// Disks are for backups first: of the time at most this part is taken for collections.
+/// Backups have priority on the disks: the interval is at least this many times the last collection's duration.
 const SHARE: u64 = 10;
-/// A conflict that lasts longer than this is a failure. Most end with the next attempt, such as one with an undeletion.
+/// A conflict that lasts longer than this is a failure. Most, such as one with an undelete, are gone by the next
+/// attempt.
 const CONFLICT_MAX: Duration = Duration::from_secs(60);
 
 /// Collects garbage once a day, if there is any.
 pub struct Collect {
     gc: Gc,
-    /// No earlier than this.
+    /// The earliest time of the next attempt.
     next_at: UnixMillis,
-    /// Also without deleted snapshots: what broken runs and pruned WAL left.
+    /// When to collect even without deleted snapshots, to free the data of failed backups and pruned WAL.
     anyway_at: Option<UnixMillis>,
     /// Why the last collection failed.
     failure: Option<String>,
@@ -38,7 +39,7 @@ pub struct Collect {
 }
 
 impl Collect {
-    /// The duty over the collector.
+    /// Creates the duty.
     #[must_use]
     pub fn new(gc: Gc) -> Self {
         Self {
@@ -50,7 +51,8 @@ impl Collect {
         }
     }
 
-    /// Retries a conflict with growing pauses. Any other error, or a lasting conflict, is reported and waits for the next day.
+    /// Retries a conflict with growing pauses. Any other error, or a lasting conflict, is reported and retried the next
+    /// day.
     fn after_error(&mut self, error: Error, now: UnixMillis, instant: Instant) -> Result<Next> {
         if error.kind() == ErrorKind::Conflict {
             let backoff = self
@@ -77,16 +79,16 @@ impl Duty for Collect {
         self.failure.clone()
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let now = leading.now();
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let now = leader.now();
         let conflicts = self.conflicts.take();
         let is_paused =
-            leading.view().retention_paused_at()?.is_some() || Split::read(&leading.view())?.is_some();
+            leader.view().retention_paused_at()?.is_some() || Split::read(&leader.view())?.is_some();
         if now < self.next_at || self.gc.is_running() || is_paused {
             return Ok(Next::idle(LOOK));
         }
-        let anyway_at = *self.anyway_at.get_or_insert(now + BETWEEN_MS);
-        if now < anyway_at && self.failure.is_none() && !self.gc.has_forgettable()? {
+        let forced_at = *self.anyway_at.get_or_insert(now + BETWEEN_MS);
+        if now < forced_at && self.failure.is_none() && !self.gc.has_forgettable()? {
             self.next_at = now + LOOK_ANEW_MS;
             return Ok(Next::idle(LOOK));
         }
@@ -94,7 +96,7 @@ impl Duty for Collect {
             beside: true,
             ..GcOptions::default()
         };
-        let began = SystemClock.boot();
+        let started = SystemClock.boot();
         let report = match self.gc.run(Actor::System, options).await {
             Ok(report) => report,
             Err(error) => {
@@ -103,10 +105,10 @@ impl Duty for Collect {
             }
         };
         self.failure = None;
-        let took = SystemClock.boot().saturating_sub(began).as_millis();
-        let took = u64::try_from(took).unwrap_or(u64::MAX);
+        let elapsed_ms = SystemClock.boot().saturating_sub(started).as_millis();
+        let elapsed_ms = u64::try_from(elapsed_ms).unwrap_or(u64::MAX);
         self.anyway_at = Some(now + ANYWAY_MS);
-        self.next_at = now.saturating_add(BETWEEN_MS.max(took.saturating_mul(SHARE)));
+        self.next_at = now.saturating_add(BETWEEN_MS.max(elapsed_ms.saturating_mul(SHARE)));
         Ok(Next::did(
             LOOK,
             format!(

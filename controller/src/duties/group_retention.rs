@@ -14,13 +14,13 @@ use std::{collections::HashMap, time::Duration};
 /// Interval between checks for finished runs.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// The number of a group's last run, and when the group and its policy changed.
+/// The number of a group's last run, and when the group and its policy last changed.
 type Seen = (u64, (UnixMillis, UnixMillis));
 
-/// Carries out the retention plans of groups.
+/// Applies the retention decisions for groups.
 #[derive(Default)]
 pub struct GroupExpiry {
-    /// The state for which nothing was left to expire, and when to plan again regardless.
+    /// For each group, the state in which nothing had to expire, and when to evaluate it again regardless.
     settled: HashMap<Name, (Seen, UnixMillis)>,
 }
 
@@ -30,8 +30,8 @@ impl Duty for GroupExpiry {
         "group-retention"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         if view.retention_paused_at()?.is_some() {
             return Ok(Next::idle(LOOK));
         }
@@ -39,30 +39,30 @@ impl Duty for GroupExpiry {
         let mut expired = Vec::new();
         for group in view.groups()? {
             let name = group.spec.name.clone();
-            let seen = (group.last_number, view.group_settings_times(&group)?);
-            if let Some(known) = settled
+            let state = (group.last_number, view.group_settings_times(&group)?);
+            if let Some(entry) = settled
                 .remove(&name)
-                .filter(|(before, until)| *before == seen && now < *until)
+                .filter(|(before, until)| *before == state && now < *until)
             {
-                self.settled.insert(name, known);
+                self.settled.insert(name, entry);
                 continue;
             }
-            let plan = group_retention(
+            let decision = group_retention(
                 &view,
                 &Policies::read(&view)?,
                 &group,
-                leading.catalog().both_clocks()?,
+                leader.catalog().both_clocks()?,
             )?;
-            let preview_ends = plan.changed_at.saturating_add(PREVIEW_MS);
-            let Some(change) = plan.expiry() else {
-                self.settled.insert(name, (seen, now.saturating_add(ANEW_MS)));
+            let preview_ends = decision.changed_at.saturating_add(PREVIEW_MS);
+            let Some(change) = decision.expiry() else {
+                self.settled.insert(name, (state, now.saturating_add(ANEW_MS)));
                 continue;
             };
             if now < preview_ends {
-                self.settled.insert(name, (seen, preview_ends));
+                self.settled.insert(name, (state, preview_ends));
                 continue;
             }
-            match leading.propose(Command::Group(change)).await {
+            match leader.propose(Command::Group(change)).await {
                 Ok(Reply::Count(count)) => {
                     tracing::info!(group = %name, count, "deleted expired group runs");
                     expired.push(format!("{} of group {name}", count_of(count, "run")));

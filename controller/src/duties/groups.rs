@@ -19,9 +19,10 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 const IDLE: Duration = Duration::from_millis(500);
 /// Interval during a run. It adds to the spread once per member.
 const ACTIVE: Duration = Duration::from_millis(200);
-/// Longest time for which the schedules are not evaluated while the catalog is unchanged.
+/// Maximum interval between evaluations of the schedules while the catalog is unchanged.
 const RECHECK_MS: u64 = 60_000;
-/// How long this leader must have seen a member blocked before it gives up. Agents need time to find a new leader.
+/// How long this leader must have seen a member blocked before it skips the member. Agents need time to find a new
+/// leader.
 const BLOCKED_MIN_MS: u64 = 30_000;
 
 /// Drives the runs of groups. All progress is in the catalog.
@@ -34,7 +35,7 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// The duty over the connected agents.
+    /// Creates the duty. `fleet` provides the connected agents.
     #[must_use]
     pub fn new(fleet: Arc<dyn Fleet>) -> Self {
         Self {
@@ -44,9 +45,9 @@ impl Groups {
         }
     }
 
-    /// Queues the backup of the current member if necessary. Returns why it cannot start.
-    async fn advance(&self, leading: &Leading, run: &GroupRun) -> Result<Option<String>> {
-        let view = leading.view();
+    /// Queues the backup of the run's current member if necessary. Returns the reason if it cannot start.
+    async fn advance(&self, leader: &Leading, run: &GroupRun) -> Result<Option<String>> {
+        let view = leader.view();
         let Some(member) = run.current() else {
             return Ok(None);
         };
@@ -73,12 +74,12 @@ impl Groups {
             job: JobId::generate(),
             agent: agent.unwrap_or_else(|| name.agent.clone()),
         };
-        match leading.propose(Command::Group(change)).await {
+        match leader.propose(Command::Group(change)).await {
             Ok(_) => Ok(None),
             Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => Ok(Some(refusal.text)),
             // The source or its agent was deleted.
             Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::NotFound => {
-                give_up(leading, run, name, refusal.text).await?;
+                give_up(leader, run, name, refusal.text).await?;
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -99,8 +100,8 @@ impl Duty for Groups {
         "groups"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         let index = view.applied_index();
         if self.seen.0 == index && now < self.seen.1 {
             return Ok(Next::idle(IDLE));
@@ -111,14 +112,14 @@ impl Duty for Groups {
         } else {
             Policies::read(&view)?
         };
-        let (mut next_look, mut pause, mut done) = (now + RECHECK_MS, IDLE, None);
+        let (mut next_check, mut pause, mut done) = (now + RECHECK_MS, IDLE, None);
         let blocked = std::mem::take(&mut self.blocked);
         for group in groups {
             let run = group.active_run.as_ref().map(|id| view.group_run(id));
             if let Some(run) = run.transpose()?.flatten() {
-                // Connections change no index.
-                next_look = now;
-                let (Some(reason), Some(member)) = (self.advance(leading, &run).await?, run.current()) else {
+                // Agents connect and disconnect without changing the applied index, so evaluate again in the next step.
+                next_check = now;
+                let (Some(reason), Some(member)) = (self.advance(leader, &run).await?, run.current()) else {
                     pause = ACTIVE;
                     continue;
                 };
@@ -126,24 +127,24 @@ impl Duty for Groups {
                 let since = blocked.get(&key).copied().unwrap_or(now);
                 self.blocked.insert(key, since);
                 if now.saturating_sub(since) >= BLOCKED_MIN_MS && is_hopeless(&run, now) {
-                    give_up(leading, &run, &member.source, reason).await?;
+                    give_up(leader, &run, &member.source, reason).await?;
                 }
                 continue;
             }
             let Some(next) = next_group_run(&policies, &group, now) else {
                 continue;
             };
-            next_look = next_look.min(next.begins);
+            next_check = next_check.min(next.begins);
             if next.begins <= now && !is_collecting(&view)? {
                 let name = group.spec.name;
                 done = Some(format!("started a run of group {name}"));
                 tracing::info!(group = %name, "starting a scheduled group run");
                 let planned = Some(next.planned);
-                propose(leading, GroupChange::Start { name, planned }).await?;
+                propose(leader, GroupChange::Start { name, planned }).await?;
                 pause = ACTIVE;
             }
         }
-        self.seen = (index, next_look);
+        self.seen = (index, next_check);
         Ok(Next { pause, done })
     }
 }
@@ -157,23 +158,25 @@ fn is_hopeless(run: &GroupRun, now: UnixMillis) -> bool {
     now.saturating_sub(since) > run.max_spread_ms || run.members.iter().any(|member| member.error.is_some())
 }
 
+/// Whether an exclusive garbage collection, which blocks backups, is running.
 fn is_collecting(view: &CatalogView) -> Result<bool> {
     Ok(view.gc_run()?.is_some_and(|run| !run.is_beside))
 }
 
-async fn give_up(leading: &Leading, run: &GroupRun, source: &SourceRef, reason: String) -> Result<()> {
+async fn give_up(leader: &Leading, run: &GroupRun, source: &SourceRef, reason: String) -> Result<()> {
     tracing::warn!(group = %run.group, %source, reason, "skipping a member of a group run");
     let change = GroupChange::GiveUp {
         run: run.id(),
         source: source.clone(),
         reason,
     };
-    propose(leading, change).await
+    propose(leader, change).await
 }
 
-/// A change that the catalog has overtaken is dropped; the next step decides again.
-async fn propose(leading: &Leading, change: GroupChange) -> Result<()> {
-    match leading.propose(Command::Group(change)).await {
+/// Proposes a change. If the catalog has changed in the meantime, the change is dropped and the next step decides
+/// again.
+async fn propose(leader: &Leading, change: GroupChange) -> Result<()> {
+    match leader.propose(Command::Group(change)).await {
         Err(Error::Refused(refusal)) if matches!(refusal.kind, ErrorKind::Conflict | ErrorKind::NotFound) => {
             Ok(())
         }

@@ -1,4 +1,5 @@
-//! Deletes what no rule of a source's policy wants to stay. Deleted snapshots can be brought back until their undo period is over.
+//! Deletes the snapshots and WAL that no rule of a source's policy retains. Deleted snapshots can be undeleted until
+//! their undo period ends.
 
 use crate::{
     catalog::{Command, Queries as _, Reply, apply::GC_BATCH, model::Source, split::Split},
@@ -13,14 +14,14 @@ use crate::{
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};
 
-/// How often it is looked whether a source has a new snapshot.
+/// How often to check whether a source has a new snapshot.
 const LOOK: Duration = Duration::from_secs(2);
-/// Time to review the plan after a policy is changed, assigned or replaced by the built-in one.
+/// Time for the operator to review deletions after a policy is changed, assigned or replaced by the built-in one.
 pub(super) const PREVIEW_MS: u64 = 3600 * 1000;
-/// How often plans are made anew although nothing is new: holds end.
+/// How often retention is evaluated again even if nothing has changed, because holds expire.
 pub(super) const ANEW_MS: u64 = 6 * 3600 * 1000;
 
-/// What a source was like when its plan was last carried out.
+/// The state of a source when retention was last applied to it.
 #[derive(Debug, PartialEq, Eq)]
 struct Seen {
     latest: Option<SnapshotId>,
@@ -28,7 +29,7 @@ struct Seen {
     policy_changed_at: UnixMillis,
 }
 
-/// Carries out retention plans.
+/// Applies retention decisions to sources.
 #[derive(Default)]
 pub struct Retention {
     seen: HashMap<SourceRef, (Seen, UnixMillis)>,
@@ -40,8 +41,8 @@ impl Duty for Retention {
         "retention"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         if view.retention_paused_at()?.is_some() || Split::read(&view)?.is_some() {
             return Ok(Next::idle(LOOK));
         }
@@ -60,13 +61,13 @@ impl Duty for Retention {
                 let changed_at = plan
                     .map_or(0, |plan| plan.assigned_at)
                     .max(policy.record.changed_at);
-                let seen = Seen {
+                let state = Seen {
                     latest: source.latest,
                     snapshots: source.snapshots,
                     policy_changed_at: changed_at,
                 };
                 if let Some((before, at)) = self.seen.get(&name)
-                    && *before == seen
+                    && *before == state
                     && now.saturating_sub(*at) < ANEW_MS
                 {
                     continue;
@@ -74,17 +75,17 @@ impl Duty for Retention {
                 if now.saturating_sub(changed_at) < PREVIEW_MS {
                     continue;
                 }
-                // Read before the plan is made: what changes after it is seen as new.
-                let plan = retention(&view, &name, policy, leading.catalog().both_clocks()?)?;
-                let going: Vec<SnapshotId> = plan.going().take(GC_BATCH).map(|s| s.id).collect();
-                if !going.is_empty() {
+                // `state` was read before this evaluation, so any later change is noticed in the next step.
+                let plan = retention(&view, &name, policy, leader.catalog().both_clocks()?)?;
+                let expired: Vec<SnapshotId> = plan.going().take(GC_BATCH).map(|s| s.id).collect();
+                if !expired.is_empty() {
                     let command = Command::DeleteByPolicy {
                         source: name.clone(),
-                        snapshots: going.clone(),
+                        snapshots: expired.clone(),
                         history: plan.history,
                         undo_ms: u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX),
                     };
-                    match leading.propose(command).await {
+                    match leader.propose(command).await {
                         Ok(Reply::Count(count)) => {
                             tracing::info!(source = %name, count, policy = %policy.record.name, "deleted expired snapshots");
                             deleted.push(format!("{count} of {name}", count = count_of(count, "snapshot")));
@@ -96,14 +97,16 @@ impl Duty for Retention {
                         Err(error) => return Err(error),
                     }
                 }
-                // Also when snapshots went: where each look finds some, WAL would never have its turn.
-                let pruned = prune(leading, &source, policy).await?;
+                // Prune WAL even if snapshots were deleted. Otherwise WAL would never be pruned while every step
+                // deletes snapshots.
+                let pruned = prune(leader, &source, policy).await?;
                 if let Some(count @ 1..) = pruned {
                     deleted.push(format!("{count} of {name}", count = count_of(count, "WAL file")));
                 }
-                // There may be more of either, or a backup runs that may need some of the WAL.
-                if going.is_empty() && pruned.is_some_and(|count| count < GC_BATCH as u64) {
-                    self.seen.insert(name, (seen, now));
+                // Evaluate again if more snapshots or WAL may have expired, or if a running backup may need some of the
+                // WAL.
+                if expired.is_empty() && pruned.is_some_and(|count| count < GC_BATCH as u64) {
+                    self.seen.insert(name, (state, now));
                 }
             }
             after = page.next;
@@ -119,19 +122,19 @@ impl Duty for Retention {
     }
 }
 
-/// Takes WAL out of a source's journal that its policy does not want any more; returns how many files that were, or none when it is to be
-/// looked at again.
-async fn prune(leading: &Leading, source: &Source, policy: &Compiled) -> Result<Option<u64>> {
+/// Removes the WAL that the policy no longer retains from a source's journal. Returns the number of files removed, or
+/// `None` if the source must be checked again.
+async fn prune(leader: &Leading, source: &Source, policy: &Compiled) -> Result<Option<u64>> {
     if source.has_stream_journal() {
         return Ok(Some(0));
     }
     if source.journal.is_some() && source.open_session.is_some() {
         return Ok(None);
     }
-    let now = leading.catalog().both_clocks()?;
-    // A closed journal without files stands for a tail, and is removed by an empty plan.
+    let now = leader.catalog().both_clocks()?;
+    // A closed journal without files represents a stream tail, and is removed by a decision that lists no files.
     let has_effect = |plan: &WalPlan| !plan.files.is_empty() || plan.generation != source.generation();
-    let Some(plan) = wal(&leading.view(), source, policy, now)?.filter(has_effect) else {
+    let Some(plan) = wal(&leader.view(), source, policy, now)?.filter(has_effect) else {
         return Ok(Some(0));
     };
     let command = Command::PruneJournal {
@@ -140,7 +143,7 @@ async fn prune(leading: &Leading, source: &Source, policy: &Compiled) -> Result<
         files: plan.files,
         history: plan.history,
     };
-    match leading.propose(command).await {
+    match leader.propose(command).await {
         Ok(Reply::Count(count)) => Ok(Some(count)),
         Ok(_) => Ok(Some(0)),
         Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {

@@ -16,7 +16,7 @@ const LOOK: Duration = Duration::from_secs(5);
 const FIRST_ROUND_MS: u64 = 60 * 1000;
 /// Time between rounds.
 const INTERVAL_MS: u64 = 24 * 3600 * 1000;
-/// Roots per step, and the pause that leaves the disk to other work.
+/// Roots per step, and the pause between steps that leaves the disk to other work.
 const AT_ONCE: usize = 64;
 const PAUSE: Duration = Duration::from_millis(250);
 
@@ -30,7 +30,7 @@ pub struct RootScrub {
 }
 
 impl RootScrub {
-    /// The duty for this store.
+    /// Creates the duty for `store`.
     #[must_use]
     pub fn new(store: Arc<dyn Store>) -> Self {
         Self {
@@ -48,8 +48,8 @@ impl Duty for RootScrub {
         "root scrub"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         if now < *self.due_at.get_or_insert(now + FIRST_ROUND_MS) {
             return Ok(Next::idle(LOOK));
         }
@@ -60,7 +60,7 @@ impl Duty for RootScrub {
             let list = view.snapshots(self.after.as_deref(), AT_ONCE)?;
             (list.items.iter().map(|snapshot| snapshot.id).collect(), list.next)
         };
-        root_damage::examine(leading.catalog(), &*self.store, &ids).await?;
+        root_damage::examine(leader.catalog(), &*self.store, &ids).await?;
         self.after = next;
         if self.after.is_none() {
             self.is_at_pages = !self.is_at_pages;

@@ -1,4 +1,4 @@
-//! Begins the runs that policies plan.
+//! Starts the backups that policies schedule.
 
 use crate::{
     catalog::{
@@ -15,29 +15,30 @@ use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis, limits};
 use holdfast_policy::{Priority, admit};
 use std::{sync::Arc, time::Duration};
 
-/// How often it is looked whether a run is due.
+/// How often to check whether a backup is due.
 const LOOK: Duration = Duration::from_secs(1);
-/// Longest time for which nothing is looked up while nothing changed.
+/// Maximum interval between evaluations of the schedules while the catalog is unchanged.
 const LOOK_ANEW_MS: u64 = 60_000;
-/// Planned backups of the whole fleet at one time: stores and lines are shared, and the first ones are done sooner.
+/// Maximum number of concurrent scheduled backups across all agents. They share stores and network links, so a limit
+/// lets the first ones finish sooner.
 pub(crate) const AT_ONCE: usize = 32;
 
-/// Begins planned runs.
+/// Starts scheduled backups.
 pub struct Schedules {
     fleet: Arc<dyn Fleet>,
-    /// Applied index of the last look, and the time of the next.
+    /// The applied index at the last evaluation, and the time of the next.
     seen: (u64, UnixMillis),
 }
 
 impl Schedules {
-    /// The duty over the connected agents.
+    /// Creates the duty. `fleet` provides the connected agents.
     #[must_use]
     pub fn new(fleet: Arc<dyn Fleet>) -> Self {
         Self { fleet, seen: (0, 0) }
     }
 }
 
-/// A run that can begin.
+/// A scheduled backup that is ready to start.
 struct DueRun {
     source: SourceRef,
     agent: Name,
@@ -52,13 +53,13 @@ impl Duty for Schedules {
         "schedules"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         let index = view.applied_index();
         if self.seen.0 == index && now < self.seen.1 {
             return Ok(Next::idle(LOOK));
         }
-        let mut next_look = now + LOOK_ANEW_MS;
+        let mut next_check = now + LOOK_ANEW_MS;
         let mut due = Vec::new();
         let policies = Policies::read(&view)?;
         let mut after = None;
@@ -70,17 +71,18 @@ impl Duty for Schedules {
                 };
                 if let Some(deadline) = outlook.deadline_to_fix {
                     let source = source.source.clone();
-                    leading.propose(Command::FixDeadline { source, deadline }).await?;
+                    leader.propose(Command::FixDeadline { source, deadline }).await?;
                 }
                 if let Some(at) = outlook.fresh_until.filter(|at| *at >= now) {
-                    next_look = next_look.min(at);
+                    next_check = next_check.min(at);
                 }
                 let Some(run) = outlook.run else { continue };
                 if run.begins > now {
-                    next_look = next_look.min(run.begins);
+                    next_check = next_check.min(run.begins);
                 } else if source.active_job.is_none() && source.open_session.is_none() {
-                    // Who is away changes no index.
-                    next_look = now;
+                    // Agents connect and disconnect without changing the applied index, so evaluate again in the next
+                    // step.
+                    next_check = now;
                     if let Ok(agent) = who(source, self.fleet.as_ref()) {
                         due.push(DueRun {
                             source: source.source.clone(),
@@ -97,7 +99,7 @@ impl Duty for Schedules {
                 break;
             }
         }
-        self.seen = (index, next_look);
+        self.seen = (index, next_check);
         if due.is_empty() || view.gc_run()?.is_some_and(|run| !run.is_beside) {
             return Ok(Next::idle(LOOK));
         }
@@ -112,7 +114,7 @@ impl Duty for Schedules {
                 running.push(policies.priority(&view, &job.source)?);
             }
         }
-        let mut begun = Vec::new();
+        let mut started = Vec::new();
         for run in admit(due.into_iter().map(|run| (run.priority, run)), &running, AT_ONCE) {
             let command = Command::RunPlanned {
                 job: JobId::generate(),
@@ -120,27 +122,27 @@ impl Duty for Schedules {
                 agent: run.agent,
                 planned: run.planned,
             };
-            match leading.propose(command).await {
-                Ok(_) => begun.push(run.source.to_string()),
-                // One of its cluster's other sources is being backed up, or somebody was faster.
+            match leader.propose(command).await {
+                Ok(_) => started.push(run.source.to_string()),
+                // Another source of the same PostgreSQL cluster is being backed up, or another job was created first.
                 Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
                     tracing::debug!(source = %run.source, %refusal, "a scheduled backup is waiting");
                 }
                 Err(error) => return Err(error),
             }
         }
-        if begun.is_empty() {
+        if started.is_empty() {
             return Ok(Next::idle(LOOK));
         }
-        tracing::info!(sources = begun.join(" "), "starting scheduled backups");
+        tracing::info!(sources = started.join(" "), "starting scheduled backups");
         Ok(Next::did(
             LOOK,
-            format!("started the backup of {}", begun.join(", ")),
+            format!("started the backup of {}", started.join(", ")),
         ))
     }
 }
 
-/// Why a run that is due has not begun.
+/// Returns the reason why a due backup has not started.
 #[must_use]
 pub(crate) fn why_waits(
     source: &crate::catalog::model::Source,

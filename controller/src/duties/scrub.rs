@@ -1,4 +1,5 @@
-//! Reads all stored data again within a month, evenly: what a disk has lost is found while its host still has it.
+//! Rereads all stored data at an even pace, once a month, so that disk damage is found while the source host still has
+//! the data.
 
 use crate::{
     catalog::{Command, Queries as _, model::Scrub as Record},
@@ -9,35 +10,35 @@ use crate::{
 use holdfast_core::{UnixMillis, count_of};
 use std::time::Duration;
 
-/// How often it is looked whether packs are due.
+/// How often to check whether packs are due.
 const LOOK: Duration = Duration::from_secs(5);
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// Length of a round.
+/// Duration of one round over all packs.
 const ROUND_MS: u64 = 30 * DAY_MS;
-/// Packs of one step: others have their turn on the disk in between.
+/// Packs per step. Other work can use the disk between steps.
 const AT_ONCE: usize = 16;
-/// After so many packs it is noted how far the round is.
+/// Progress is saved to the catalog after this many packs.
 const NOTED_EVERY: u64 = 512;
 
-/// Reads all stored data again.
+/// Rereads and verifies all stored packs.
 pub struct Scrub {
     verify: Verify,
-    /// As it stands, which is noted from time to time.
+    /// The current progress, which is saved to the catalog periodically.
     record: Option<Record>,
 }
 
 impl Scrub {
-    /// The duty over what verifies packs.
+    /// Creates the duty. `verify` checks each pack.
     #[must_use]
     pub fn new(verify: Verify) -> Self {
         Self { verify, record: None }
     }
 }
 
-/// How many packs are to be read by now.
+/// The number of packs that should have been read by `now`.
 fn due(began_at: UnixMillis, now: UnixMillis, packs: u64) -> u64 {
-    let passed = now.saturating_sub(began_at).min(ROUND_MS);
-    let due = u128::from(packs) * u128::from(passed) / u128::from(ROUND_MS);
+    let elapsed = now.saturating_sub(began_at).min(ROUND_MS);
+    let due = u128::from(packs) * u128::from(elapsed) / u128::from(ROUND_MS);
     u64::try_from(due).unwrap_or(u64::MAX)
 }
 
@@ -47,8 +48,8 @@ impl Duty for Scrub {
         "scrub"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         let mut record = match self.record.take() {
             Some(record) => record,
             None => view.scrub()?,
@@ -67,29 +68,29 @@ impl Duty for Scrub {
         let after = (!record.after.is_empty()).then_some(record.after.as_slice());
         let page = view.packs(after, AT_ONCE)?;
         for pack in &page.items {
-            // Deleted since the list was made.
+            // The pack may have been deleted since it was listed.
             if view.pack_exists(pack.id)? {
                 self.verify.examine(pack).await?;
             }
         }
-        let before = record.done / NOTED_EVERY;
+        let last_checkpoint = record.done / NOTED_EVERY;
         record.done += page.items.len() as u64;
-        let is_over = page.next.is_none();
+        let is_finished = page.next.is_none();
         record.after = page.next.unwrap_or_default();
         let read = record.done;
-        if is_over {
+        if is_finished {
             record = Record {
                 began_at: now,
                 finished_at: now,
                 ..Record::default()
             };
         }
-        if is_over || record.done / NOTED_EVERY > before {
+        if is_finished || record.done / NOTED_EVERY > last_checkpoint {
             let scrub = record.clone();
-            leading.propose(Command::NoteScrub { scrub }).await?;
+            leader.propose(Command::NoteScrub { scrub }).await?;
         }
         self.record = Some(record);
-        Ok(if is_over {
+        Ok(if is_finished {
             Next::did(LOOK, format!("scrubbed {read}", read = count_of(read, "pack")))
         } else {
             Next::idle(Duration::ZERO)

@@ -31,8 +31,8 @@ impl Duty for StreamRetention {
         "stream retention"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         if view.retention_paused_at()?.is_some() || Split::read(&view)?.is_some() {
             return Ok(Next::idle(LOOK));
         }
@@ -42,7 +42,7 @@ impl Duty for StreamRetention {
         let mut deleted = Vec::new();
         for source in due {
             let name = &source.source;
-            match expire(leading, &source).await {
+            match expire(leader, &source).await {
                 Ok(count) => {
                     if count > 0 {
                         deleted.push(format!("{} of {name}", count_of(count, "stream range")));
@@ -66,8 +66,8 @@ impl Duty for StreamRetention {
 }
 
 /// Deletes one batch of a source's range entries, and returns their number.
-async fn expire(leading: &Leading, source: &Source) -> Result<u64> {
-    let (view, name, now) = (leading.view(), &source.source, leading.catalog().both_clocks()?);
+async fn expire(leader: &Leading, source: &Source) -> Result<u64> {
+    let (view, name, now) = (leader.view(), &source.source, leader.catalog().both_clocks()?);
     let policies = Policies::read(&view)?;
     let policy = view
         .source_plan(name)?
@@ -86,7 +86,7 @@ async fn expire(leading: &Leading, source: &Source) -> Result<u64> {
         None if is_empty && !view.has_pages(name)? => Command::DeleteSource { source: name.clone() },
         None => return Ok(0),
     };
-    Ok(match leading.propose(command).await? {
+    Ok(match leader.propose(command).await? {
         Reply::Count(count) => count,
         _ => 0,
     })

@@ -1,5 +1,5 @@
-//! Begins the test restores that policies plan, of the newest backup of each source; of PostgreSQL the newest whole one,
-//! with all WAL that is archived behind it.
+//! Starts the test restores that policies schedule. Each tests a source's newest backup. For PostgreSQL, it tests the
+//! newest complete backup and all WAL archived after it.
 
 use crate::{
     catalog::{
@@ -15,16 +15,16 @@ use crate::{
 use holdfast_core::{ErrorKind, JobId, limits};
 use std::{sync::Arc, time::Duration};
 
-/// How often it is looked whether one is due.
+/// How often to check whether a test is due.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Begins planned test restores.
+/// Starts scheduled test restores.
 pub struct TestRestores {
     fleet: Arc<dyn Fleet>,
 }
 
 impl TestRestores {
-    /// The duty over the connected agents.
+    /// Creates the duty. `fleet` provides the connected agents.
     #[must_use]
     pub fn new(fleet: Arc<dyn Fleet>) -> Self {
         Self { fleet }
@@ -37,13 +37,13 @@ impl Duty for TestRestores {
         "test restores"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         let policies = Policies::read(&view)?;
         if policies.iter().all(|policy| policy.policy.test_restore.is_none()) {
             return Ok(Next::idle(LOOK));
         }
-        let mut begun = Vec::new();
+        let mut started = Vec::new();
         let mut after = None;
         loop {
             let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
@@ -75,8 +75,8 @@ impl Duty for TestRestores {
                     planned: due.planned,
                     recovery: recovery(source),
                 };
-                match leading.propose(command).await {
-                    Ok(_) => begun.push(name.to_string()),
+                match leader.propose(command).await {
+                    Ok(_) => started.push(name.to_string()),
                     Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {}
                     Err(error) => return Err(error),
                 }
@@ -86,10 +86,10 @@ impl Duty for TestRestores {
                 break;
             }
         }
-        Ok(if begun.is_empty() {
+        Ok(if started.is_empty() {
             Next::idle(LOOK)
         } else {
-            Next::did(LOOK, format!("started test restores of {}", begun.join(", ")))
+            Next::did(LOOK, format!("started test restores of {}", started.join(", ")))
         })
     }
 }
@@ -103,7 +103,7 @@ pub(super) fn recovery(source: &Source) -> Option<RecoverySpec> {
     })
 }
 
-/// The snapshot that a restore would take.
+/// The snapshot that a restore would select.
 pub(super) fn newest(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
     crate::selection::to_test(view, source)
 }

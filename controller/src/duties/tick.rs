@@ -1,4 +1,5 @@
-//! Counted time goes on, also where nothing else happens: what waits for it would wait for ever.
+//! Keeps the catalog's monotonic (counted) time advancing in an idle cluster, where periods measured by it would
+//! otherwise never expire. Also logs large jumps of the system clock.
 
 use crate::{
     catalog::Command,
@@ -12,12 +13,12 @@ use holdfast_policy::words;
 use holdfast_store::Store;
 use std::{sync::Arc, time::Duration};
 
-/// Time between two entries of a leader that has nothing to say.
+/// Interval between two tick entries.
 const EVERY: Duration = Duration::from_secs(3600);
 
-/// Lets counted time go on.
+/// The duty that proposes periodic ticks to advance counted time.
 pub struct Tick {
-    /// Where the stores are asked for their room.
+    /// The store whose free space each tick records.
     pub store: Arc<dyn Store>,
 }
 
@@ -27,14 +28,15 @@ impl Duty for Tick {
         "clock"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
         let free = self.store.space().await.ok().map(|space| space.free);
-        leading.propose(Command::Tick { free }).await?;
+        leader.propose(Command::Tick { free }).await?;
         Ok(Next::idle(EVERY))
     }
 }
 
-/// Says in the log when the date is far off: no certificate is good then, so that neither commands nor messages may get through.
+/// Logs an error when the system clock is far from catalog time. Certificates are then invalid, so commands and
+/// notifications may both fail.
 pub async fn log_clock_steps(catalog: Catalog) {
     let mut was_wrong = false;
     loop {

@@ -1,4 +1,4 @@
-//! What is wrong with stores, hosts, clocks and duties.
+//! Cluster-wide problems: stores, cloned agents, certificates, the clock and failing duties.
 
 use super::{Concern, DAY_MS, Health, Report};
 use crate::{
@@ -14,13 +14,14 @@ use crate::{
 use holdfast_core::{UnixMillis, count_of};
 use holdfast_policy::words;
 
-/// The duty that tells people.
+/// The name of the duty that sends alerts.
 pub(crate) const MESSAGES: &str = "messages";
-/// A wall clock that is further from catalog time than this was wrong, or is: smaller steps are followed.
+/// A larger difference between the wall clock and catalog time means that the clock is or was wrong. Catalog time
+/// follows smaller steps.
 pub(crate) const CLOCK_OFFSET_MAX_MS: u64 = 24 * 3600 * 1000;
 /// How long before an administrator's certificate expires the warning starts.
 const ADMIN_NOTICE_MS: u64 = 30 * DAY_MS;
-/// A store that will be full sooner than this is told.
+/// A store that will be full within this time causes a warning.
 pub(super) const ROOM_MIN_MS: u64 = 30 * DAY_MS;
 
 impl Health {
@@ -52,14 +53,14 @@ impl Health {
             concerns.push(Concern::new("unknown", "", text).helps(TAKEOVER));
         } else if unknown.count > 0 {
             let sources: Vec<String> = unknown.sources.iter().map(ToString::to_string).collect();
-            let of = if sources.is_empty() {
+            let source_list = if sources.is_empty() {
                 String::new()
             } else {
                 format!("; sources: {}", sources.join(", "))
             };
             let text = format!(
                 "the store contains snapshots or archived WAL pages that are not in the catalog ({} in \
-                 total{of}). If a takeover was interrupted, repeat it to finish the import. Otherwise \
+                 total{source_list}). If a takeover was interrupted, repeat it to finish the import. Otherwise \
                  the controller's state was probably rolled back. They are retained, and \
                  `holdfastctl recover --from STORE --kit KIT --list` can restore them. Hosts that joined since \
                  then must join again",
@@ -109,9 +110,9 @@ impl Health {
         }
         let offset = self.catalog.wall_offset_millis();
         if offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS {
-            let way = if offset > 0 { "forward" } else { "back" };
+            let direction = if offset > 0 { "forward" } else { "back" };
             let text = format!(
-                "the controller's clock jumped {way} by {}: agents and commands may be unable to connect. \
+                "the controller's clock jumped {direction} by {}: agents and commands may be unable to connect. \
                  Schedules and retention continue to use the previous date",
                 words(offset.unsigned_abs())
             );
@@ -143,8 +144,8 @@ impl Health {
             let subject = format!("store {}", store.location);
             let concern = match store.state.as_str() {
                 "ok" => {
-                    let room = view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;
-                    store.full_at = room.map(|left| now.saturating_add(left)).unwrap_or_default();
+                    let time_to_full = view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;
+                    store.full_at = time_to_full.map(|left| now.saturating_add(left)).unwrap_or_default();
 fills_up(&store.location, store.full_at, now)
                 }
                 "reserve" => Some(
@@ -180,7 +181,8 @@ pub(super) fn fills_up(location: &str, full_at: UnixMillis, now: UnixMillis) -> 
     })
 }
 
-/// Certificates of admins last a year; the newest that is known of is from the last renewal, or from when the cluster was founded.
+/// Warns before the administrator certificate expires. Certificates last a year from the last known renewal, or from
+/// the cluster's creation.
 fn admins_end(view: &CatalogView, now: UnixMillis) -> Result<Option<Concern>> {
     let founded = view.meta()?.map_or(now, |meta| meta.founded_at);
     let renewed = view
@@ -189,11 +191,11 @@ fn admins_end(view: &CatalogView, now: UnixMillis) -> Result<Option<Concern>> {
         .map(|admin| admin.renewed_at)
         .max()
         .unwrap_or_default();
-    let ends_at = founded.max(renewed).saturating_add(ADMIN_YEAR_MS);
-    if now.saturating_add(ADMIN_NOTICE_MS) < ends_at {
+    let expires_at = founded.max(renewed).saturating_add(ADMIN_YEAR_MS);
+    if now.saturating_add(ADMIN_NOTICE_MS) < expires_at {
         return Ok(None);
     }
-    let text = match ends_at.checked_sub(now) {
+    let text = match expires_at.checked_sub(now) {
         Some(left @ 1..) => format!("the administrator certificate expires in {}", words(left)),
         _ => "the administrator certificate has expired: backups continue, but administrative commands are refused".into(),
     };

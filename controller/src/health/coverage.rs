@@ -1,9 +1,10 @@
-//! Which times a journal's streams cover: a pure function of spans, snapshot positions and reported gaps.
+//! Computes the periods that a journal's streams cover, as a pure function of spans, snapshot positions and reported
+//! gaps.
 
 use crate::catalog::query::ranges::Span;
 use holdfast_core::{StreamPosition, UnixMillis};
 
-/// Most periods, and most gaps, that are returned: the newest ones.
+/// Maximum number of periods, and of gaps, in the result. The newest are kept.
 const LISTED_MAX: usize = 1000;
 const NO_BASE: &str = "the stream was interrupted, and no later backup had finished";
 const NOT_STORED: &str = "the stream was interrupted, or a page is damaged";
@@ -35,13 +36,13 @@ pub(super) struct Gap {
 pub(super) struct Coverage {
     pub periods: Vec<Period>,
     pub gaps: Vec<Gap>,
-    /// The newest span has no snapshot to start from, so new records are of no use.
+    /// Whether the newest span has no snapshot to start from, which makes new records unusable.
     pub lacks_base: bool,
 }
 
 impl Coverage {
-    /// `spans` are sorted. `bases` is `None` for a stream that is read without a snapshot. `reported` are the gaps that an
-    /// agent noticed at the source, which offsets do not show.
+    /// Computes the coverage of `spans`, which must be sorted. `bases` is `None` for a stream that is read without a
+    /// snapshot. `reported` are the gaps that an agent noticed at the source, which offsets do not show.
     pub fn of(spans: &[Span], bases: Option<&[Base]>, reported: &[Gap]) -> Self {
         let period = |span: &Span| {
             let from = match bases {
@@ -167,7 +168,7 @@ mod tests {
     #[test]
     fn a_span_counts_from_its_first_snapshot() {
         let spans = [span(1, (10, 50), (100, 200)), span(2, (7, 90), (230, 400))];
-        // The second lies before its stream, and the third in a stream that is gone.
+        // The second base precedes its stream's span, and the third is in a stream that no longer exists.
         let mut bases = vec![base(1, 20, 120), base(2, 5, 225), base(0, 20, 50)];
         let without = Coverage::of(&spans, Some(&bases), &[]);
         assert_eq!(times(&without), (vec![(120, 200)], vec![(200, 400)]));

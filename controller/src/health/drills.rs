@@ -1,4 +1,4 @@
-//! Drills that failed, missed a target or are overdue.
+//! Alerts for drills that failed, missed a target or are overdue.
 
 use super::Concern;
 use crate::recovery::drills::Standing;
@@ -6,12 +6,12 @@ use holdfast_core::UnixMillis;
 use holdfast_net::drill_report::Verdict;
 use holdfast_policy::words;
 
-pub(super) fn concerns(standings: &[Standing], now: UnixMillis) -> Vec<Concern> {
+pub(super) fn concerns(statuses: &[Standing], now: UnixMillis) -> Vec<Concern> {
     let mut concerns = Vec::new();
-    for standing in standings {
-        let name = &standing.plan.name;
+    for status in statuses {
+        let name = &status.plan.name;
         let subject = format!("plan {name}");
-        if let Some(last) = standing
+        if let Some(last) = status
             .last
             .as_ref()
             .filter(|last| last.report.verdict != Verdict::Passed)
@@ -20,8 +20,8 @@ pub(super) fn concerns(standings: &[Standing], now: UnixMillis) -> Vec<Concern> 
                 Verdict::MissedTarget => "missed a target",
                 _ => "failed",
             };
-            let why = last.report.findings.first().map_or("", String::as_str);
-            let text = format!("the last drill {outcome}: {why}");
+            let reason = last.report.findings.first().map_or("", String::as_str);
+            let text = format!("the last drill {outcome}: {reason}");
             let concern = Concern {
                 since: last.started_at,
                 ..Concern::new(
@@ -34,8 +34,8 @@ pub(super) fn concerns(standings: &[Standing], now: UnixMillis) -> Vec<Concern> 
                 "see `holdfastctl plan report {name}`, fix the cause, and run `holdfastctl plan drill {name}`"
             )));
         }
-        if let Some(since) = standing.overdue_at.filter(|_| standing.is_overdue(now)) {
-            let text = match &standing.last {
+        if let Some(since) = status.overdue_at.filter(|_| status.is_overdue(now)) {
+            let text = match &status.last {
                 Some(last) => format!(
                     "the drill is overdue; the last completed drill started {} ago",
                     words(now.saturating_sub(last.started_at))

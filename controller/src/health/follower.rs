@@ -4,7 +4,8 @@ use holdfast_core::{Name, UnixMillis, format_size};
 use holdfast_policy::words;
 use holdfast_proto::v1::FollowerReport;
 
-/// A stream lags when its last durable record or heartbeat is older than this, or when more than this waits at the source.
+/// A stream lags if its last durable record or heartbeat is older than this, or if more than this many bytes are
+/// pending at the source.
 const LAG_MAX_MS: u64 = 60_000;
 const LAG_MAX_BYTES: u64 = 256 << 20;
 /// Time for a follower to start, and then to catch up, before that counts as a problem.
@@ -24,9 +25,9 @@ pub(super) struct Followers {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Standing {
     Current,
-    /// Not yet, for this reason, which is expected to pass.
+    /// Not recording yet, for a reason that is expected to be temporary.
     Waiting(String),
-    /// No: the reason and the remedy.
+    /// Not recording; holds the reason and the remedy.
     Failing(String, &'static str),
 }
 
@@ -55,11 +56,12 @@ impl Followers {
         })
     }
 
-    /// The state's name in the API, and what it means for protection.
+    /// Returns the state's name in the API, and its meaning for protection.
     pub fn judge(&self, now: UnixMillis) -> (&'static str, Standing) {
         let is_recent = |since: UnixMillis| now.saturating_sub(since) < START_MS;
-        let stopped =
-            |why: String, remedy| Standing::Failing(format!("new data is not being recorded: {why}"), remedy);
+        let stopped = |reason: String, remedy| {
+            Standing::Failing(format!("new data is not being recorded: {reason}"), remedy)
+        };
         let starting = ("starting", Standing::Waiting("its stream is starting".into()));
         let Some((agent, report)) = self.leading() else {
             return match self.agents.first() {
@@ -83,7 +85,7 @@ impl Followers {
             "streaming" if has_data && lag_ms <= LAG_MAX_MS && report.lag_bytes <= LAG_MAX_BYTES => {
                 ("streaming", Standing::Current)
             }
-            // A follower that keeps restarting would otherwise never be late.
+            // Also check the lag, or a follower that keeps restarting would never be reported.
             "streaming" | "starting"
                 if is_recent(report.state_since) && (lag_ms <= LAG_MAX_MS || is_recent(self.changed_at)) =>
             {
@@ -111,10 +113,11 @@ impl Followers {
                 ),
             ),
             state => {
-                let why = report.problems.first().cloned();
-                let why = why.unwrap_or_else(|| format!("agent {agent} has not started the stream yet"));
+                let reason = report.problems.first().cloned();
+                let reason =
+                    reason.unwrap_or_else(|| format!("agent {agent} has not started the stream yet"));
                 let state = if state == "starting" { "starting" } else { "failed" };
-                (state, stopped(why, "see the agent's log"))
+                (state, stopped(reason, "see the agent's log"))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Groups without a recent good run.
+//! Alerts for groups without a recent good run.
 
 use super::Concern;
 use crate::{
@@ -9,7 +9,8 @@ use crate::{
 };
 use holdfast_core::UnixMillis;
 
-/// Call this after the sources were judged: a problem of a group is not a defect of the member that routes it.
+/// Call this after the sources were evaluated, so that a group's problem is not attributed to the member whose policy
+/// routes its alerts.
 pub(super) fn concerns(view: &CatalogView, policies: &Policies, now: UnixMillis) -> Result<Vec<Concern>> {
     let mut concerns = Vec::new();
     for group in view.groups()? {
@@ -21,24 +22,24 @@ pub(super) fn concerns(view: &CatalogView, policies: &Policies, now: UnixMillis)
                 source = Some(member.clone());
             }
         }
-        let about = |kind: &str, text: String| Concern {
+        let group_concern = |kind: &str, text: String| Concern {
             source: source.clone(),
             ..Concern::new(format!("group {kind} {name}"), format!("group {name}"), text)
         };
         let remedy = format!("see `get group-runs {name}`, then run `backup run --group {name} --wait`");
         let outlook = group_outlook(view, policies, &group, now)?;
-        concerns.extend(outlook.obstacle.map(|text| about("plan", text).broken()));
+        concerns.extend(outlook.obstacle.map(|text| group_concern("plan", text).broken()));
         concerns.extend(match (outlook.shortfall, outlook.setback) {
             (Some(shortfall), Some(setback)) => Some(
-                about("backup", format!("{shortfall}; {setback}"))
+                group_concern("backup", format!("{shortfall}; {setback}"))
                     .broken()
                     .helps(remedy),
             ),
-            (Some(shortfall), None) => Some(about("backup", shortfall).broken().helps(remedy)),
-            (None, Some(setback)) => Some(about("run", setback).helps(remedy)),
+            (Some(shortfall), None) => Some(group_concern("backup", shortfall).broken().helps(remedy)),
+            (None, Some(setback)) => Some(group_concern("run", setback).helps(remedy)),
             (None, None) => outlook.good.is_none().then(|| Concern {
                 is_quiet: true,
-                ..about("first", "it has no good run yet".into())
+                ..group_concern("first", "it has no good run yet".into())
                     .helps(format!("run `backup run --group {name}`"))
             }),
         });

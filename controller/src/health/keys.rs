@@ -1,4 +1,4 @@
-//! Key epochs that the catalog lacks, and agents that do not use their vault's current epoch.
+//! Alerts for key epochs that the catalog lacks, and for agents that do not use their vault's current epoch.
 
 use super::Concern;
 use crate::{

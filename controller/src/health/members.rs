@@ -1,4 +1,4 @@
-//! Problems of the controller cluster's members.
+//! Alerts about the members of the controller cluster: their state, free space and the failure tolerance.
 
 use super::{Concern, cluster::ROOM_MIN_MS, protection::Copies};
 use crate::{
@@ -12,19 +12,19 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// A fault may lower the failure tolerance for this long before it is a problem. Restarts and elections take less.
 const FAULT_MAX: Duration = Duration::from_secs(10);
-/// The same for a member that is catching up.
+/// The corresponding limit for a member that is catching up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Whether the members at a site hold all data. A site without members is judged by its secondary stores instead.
 pub(super) fn copies_at(members: &[MemberStatus], site: &Name) -> Copies {
-    let there = members
+    let at_site = members
         .iter()
         .filter(|member| member.site == *site && !member.is_witness);
     let is_catching_up =
         |member: &MemberStatus| member.state == MemberState::CatchingUp && member.problems.is_empty();
-    if there.clone().next().is_none() || there.clone().any(|member| member.state == MemberState::InSync) {
+    if at_site.clone().next().is_none() || at_site.clone().any(|member| member.state == MemberState::InSync) {
         Copies::Complete
-    } else if there.clone().any(is_catching_up) {
+    } else if at_site.clone().any(is_catching_up) {
         Copies::Awaited(format!("site {site} is catching up"))
     } else {
         Copies::Failing(format!("site {site} has no controller that is in sync"))
@@ -88,7 +88,8 @@ fn of_tolerance(sample: &ToleranceSample) -> Option<Concern> {
     Some(Concern::new("members tolerance", "", text).broken().helps(remedy))
 }
 
-/// The leader's forecast is reported with its store.
+/// Warns that a member's store is full or filling. The leader's forecast is omitted, because it is reported with the
+/// primary store.
 fn of_space(member: &MemberStatus, full_in: Option<u64>) -> Option<Concern> {
     let text = match (member.space?.is_full(), member.is_leader) {
         (true, true) => "its store is full, and it remains the leader because too few in-sync controllers have ample free space".to_owned(),

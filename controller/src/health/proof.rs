@@ -1,4 +1,5 @@
-//! Whether a source's backups have passed a test restore, why not, and whether they exist on more than one disk.
+//! Evidence that a source's backups are restorable: whether they passed a test restore (and if not, why), and whether
+//! they exist on more than one disk.
 
 use super::{Concern, DAY_MS, Health, Protection, Report, for_jobs_of_last_day, replicas::Storage};
 use crate::{
@@ -17,7 +18,7 @@ use std::collections::BTreeMap;
 /// Time between two automatic test restores of a source.
 const TEST_INTERVAL_MS: u64 = 7 * DAY_MS;
 
-/// The evidence about one source.
+/// The test and redundancy evidence for one source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Proof {
     pub test: TestState,
@@ -28,7 +29,7 @@ pub(crate) struct Proof {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TestState {
     Tested,
-    /// With the reason.
+    /// Not tested, for the given reason.
     Untested(&'static str),
     /// The source takes no snapshots.
     NotApplicable,

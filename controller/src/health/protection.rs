@@ -14,18 +14,18 @@ use holdfast_policy::words;
 /// A backup that runs longer than this no longer excuses a missed deadline.
 const RUN_TIME_MAX_MS: u64 = 7 * 24 * 3600 * 1000;
 
-/// The state of a source, the most urgent first.
+/// The protection state of a source, ordered from most to least urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protection {
-    /// It needs attention.
+    /// The source needs attention.
     AtRisk,
     /// A backup or a copy is outstanding, but not overdue.
     Pending,
-    /// It has a recent restorable snapshot, a plan that can run, and the copies that its policy demands.
+    /// The source has a recent restorable snapshot, a schedule that can run, and the copies that its policy requires.
     Protected,
-    /// It has a restorable snapshot, but no schedule.
+    /// The source has a restorable snapshot, but no schedule.
     Manual,
-    /// All its hosts were deleted.
+    /// All the source's hosts were deleted.
     Retired,
 }
 
@@ -52,7 +52,7 @@ impl Protection {
     }
 }
 
-/// The state of the stores that should hold a source.
+/// The state of the stores that should hold a source's backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Copies {
     /// Every required site has a copy within the tolerated lag.
@@ -63,7 +63,7 @@ pub(crate) enum Copies {
     Failing(String),
 }
 
-/// The facts that the verdict rests on.
+/// The facts from which a source's protection state is derived.
 #[derive(Debug, Clone)]
 pub(crate) struct Evidence {
     pub is_retired: bool,
@@ -71,7 +71,7 @@ pub(crate) struct Evidence {
     pub saved_at: Option<UnixMillis>,
     /// Whether any snapshot exists, restorable or not.
     pub has_snapshots: bool,
-    /// Whether the source was extended, for example by a root, after the newest restorable snapshot.
+    /// Whether the source was extended, for example by a root directory, after the newest restorable snapshot.
     pub has_new_roots: bool,
     /// See [`Outlook`] for this field and the next two.
     pub fresh_until: Option<UnixMillis>,
@@ -81,7 +81,7 @@ pub(crate) struct Evidence {
     pub running_since: Option<UnixMillis>,
     /// The error of the last backup, if it failed.
     pub error: Option<String>,
-    /// Since when files are missing from the backups, and which.
+    /// When files first went missing from the backups, and a description of them.
     pub loss: Option<(UnixMillis, String)>,
     /// Any other finding against the source, such as a gap in its journal or a failed test restore.
     pub defect: Option<String>,
@@ -89,7 +89,7 @@ pub(crate) struct Evidence {
 }
 
 impl Evidence {
-    /// Adds the facts in the catalog to those that the caller observed.
+    /// Combines the facts in the catalog with those that the caller observed.
     pub fn read(
         view: &impl Queries,
         source: &Source,
@@ -100,11 +100,11 @@ impl Evidence {
         let (shortfall, plan) = (view.shortfall(&source.source)?, view.source_plan(&source.source)?);
         let newest = newest_restorable(view, source)?;
         let job = source.active_job.map(|job| view.job(job)).transpose()?.flatten();
-        let of_directory = shortfall
+        let directory_loss = shortfall
             .losses
             .first()
             .map(|loss| (loss.since, format!("most files of {:?}", loss.path)));
-        let of_source = plan
+        let source_loss = plan
             .as_ref()
             .and_then(|plan| Some((plan.lost_since?, format!("most of its {} files", plan.files?))));
         let (overdue_at, obstacle) = match outlook {
@@ -133,7 +133,7 @@ impl Evidence {
             error: shortfall
                 .error
                 .or(plan.map(|plan| plan.error).filter(|error| !error.is_empty())),
-            loss: of_directory.or(of_source).map(|(since, files)| {
+            loss: directory_loss.or(source_loss).map(|(since, files)| {
                 (
                     since,
                     format!("the last backup is missing {files}; check that the disk is mounted"),

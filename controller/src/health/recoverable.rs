@@ -1,4 +1,5 @@
-//! Whether the newest state of a PostgreSQL source could be restored: gathers the facts that `holdfast_postgres::recoverable` judges.
+//! Checks whether the newest state of a PostgreSQL source can be restored. Gathers the facts that
+//! `holdfast_postgres::recoverable` evaluates.
 
 use super::{Concern, Health};
 use crate::{
@@ -18,19 +19,20 @@ use holdfast_postgres::{
 use holdfast_proto::v1;
 use std::collections::HashSet;
 
-/// Timelines before the snapshot's in which an old primary that lives on is looked for.
+/// How many timelines before the snapshot's are searched for an old primary that is still running.
 const EARLIER_TIMELINES: u32 = 4;
-/// Where the position begins in a segment's name, behind the timeline.
+/// The offset of the WAL position in a segment name, after the timeline.
 const POSITION_AT: usize = 8;
 
 impl Health {
-    /// How far a source could be recovered now; none without a whole snapshot whose WAL is known. Adds what is wrong to `concerns`.
+    /// Returns how far a source can be recovered now, or `None` if it has no complete snapshot with a known WAL range.
+    /// Adds any problems to `concerns`.
     pub(crate) fn recoverable(
         &self,
         source: &Source,
         concerns: &mut Vec<Concern>,
     ) -> Result<Option<v1::Recoverable>> {
-        // In this order: what an agent reports as archived is in the catalog by then.
+        // Read the agents' reports first, so that everything they report as archived is in the catalog view.
         let server = self.server_state(source);
         let tail = TailSpans::of(&self.member).get(&source.source, source.generation());
         let view = self.catalog.view();
@@ -38,23 +40,24 @@ impl Health {
         let Some(source) = view.source(name)?.filter(|source| source.postgres.is_some()) else {
             return Ok(None);
         };
-        let (mut answer, mut found) = (None, None);
+        let (mut message, mut found) = (None, None);
         if let Some(newest) = newest_whole(&view, name, |_| true)? {
             if Generation::of_snapshot(newest.sequence) == source.generation() {
                 found = judge(&view, &source, &newest, (&server, &tail), self.catalog.now())?;
-                answer = found.map(|found| to_wire(name, &found));
+                message = found.map(|found| to_wire(name, &found));
             } else {
-                answer = Some(after_reset(&newest));
+                message = Some(after_reset(&newest));
             }
         }
-        // Nobody can repair what a deleted host left.
+        // A deleted host's problems cannot be fixed, so do not report them.
         if !view.is_retired(&source)? {
-            report(&source, answer.as_ref(), found, concerns);
+            report(&source, message.as_ref(), found, concerns);
         }
-        Ok(answer)
+        Ok(message)
     }
 
-    /// As the agents last said. Of several primaries, the one on the newest timeline counts.
+    /// The server state from the agents' latest reports. If there are several primaries, the one on the newest timeline
+    /// is used.
     fn server_state(&self, source: &Source) -> ServerState {
         let queue = |agent| queue_of(self.fleet.queues(agent).as_ref(), agent, &source.source).cloned();
         let queues: Vec<v1::Queue> = source.agents().filter_map(queue).collect();
@@ -83,25 +86,26 @@ impl Health {
 
 fn report(
     source: &Source,
-    answer: Option<&v1::Recoverable>,
+    message: Option<&v1::Recoverable>,
     found: Option<Recoverable>,
     concerns: &mut Vec<Concern>,
 ) {
     let (name, limit) = (&source.source, found.map(|found| found.limit));
-    let about = |kind: &str, text: String| Concern::new(format!("{kind} {name}"), name.to_string(), text);
-    if let Some(answer) = answer.filter(|answer| !answer.remedy.is_empty()) {
-        let mut concern = about(&format!("recoverable {}", answer.reason), answer.text.clone());
-        // Backups alone may be all that was wanted.
+    let concern_for =
+        |kind: &str, text: String| Concern::new(format!("{kind} {name}"), name.to_string(), text);
+    if let Some(message) = message.filter(|message| !message.remedy.is_empty()) {
+        let mut concern = concern_for(&format!("recoverable {}", message.reason), message.text.clone());
+        // Not critical, because the operator may want only base backups.
         concern.is_broken = limit != Some(Limit::NoArchive);
-        // The backup that belongs to a reset is under way.
+        // The backup that follows a journal reset is in progress.
         concern.is_quiet = found.is_none() && source.open_session.is_some();
-        concerns.push(concern.helps(&answer.remedy));
+        concerns.push(concern.helps(&message.remedy));
     }
     if let Some((older, newer)) = found.and_then(|found| found.split) {
         let text = format!(
             "timelines {older} and {newer} both received WAL after they diverged: two primaries ran at the same time"
         );
-        concerns.push(about("split", text).broken().helps(format!(
+        concerns.push(concern_for("split", text).broken().helps(format!(
             "turn archive_mode off on the non-production server, then run `holdfastctl backup run {name}`; \
              select a timeline for restores with --timeline"
         )));
@@ -113,7 +117,7 @@ fn report(
              source",
             divergent = count_of(divergent, "WAL file")
         );
-        concerns.push(about("divergent", text).broken().helps(reset(name)));
+        concerns.push(concern_for("divergent", text).broken().helps(reset(name)));
     }
 }
 
@@ -153,7 +157,8 @@ fn after_reset(newest: &Snapshot) -> v1::Recoverable {
     }
 }
 
-/// From the newest snapshot; after a recovery to an earlier time, from the newest one before that.
+/// Evaluates recovery from the newest snapshot. After a point-in-time recovery, uses the newest snapshot before the
+/// fork.
 fn judge(
     view: &CatalogView,
     source: &Source,
@@ -161,7 +166,7 @@ fn judge(
     (server, tail): (&ServerState, &[StreamRange]),
     now: UnixMillis,
 ) -> Result<Option<Recoverable>> {
-    let from = |snapshot: &Snapshot| -> Result<Option<Recoverable>> {
+    let evaluate_from = |snapshot: &Snapshot| -> Result<Option<Recoverable>> {
         let Some(wal) = snapshot.wal.clone() else {
             return Ok(None);
         };
@@ -190,8 +195,8 @@ fn judge(
         };
         Ok(recoverable(&backup, &archive, now))
     };
-    let found = from(newest)?;
-    // The newest one may be of a standby that lags behind an earlier backup, which is past the gap.
+    let found = evaluate_from(newest)?;
+    // The newest snapshot may come from a lagging standby, while an earlier snapshot is already past the gap.
     if let Some(Limit::Gap(gap)) = found.map(|found| found.limit) {
         let is_past = |snapshot: &Snapshot| {
             let last = snapshot
@@ -201,7 +206,8 @@ fn judge(
             Generation::of_snapshot(snapshot.sequence) == source.generation()
                 && last.is_some_and(|last| last.timeline() == gap.timeline() && last > gap)
         };
-        return newest_whole(view, &source.source, is_past)?.map_or(Ok(found), |further| from(&further));
+        return newest_whole(view, &source.source, is_past)?
+            .map_or(Ok(found), |past_gap| evaluate_from(&past_gap));
     }
 
     let Some(Limit::Forked(begin)) = found.map(|found| found.limit) else {
@@ -211,7 +217,7 @@ fn judge(
         .histories
         .iter()
         .find(|history| history.timeline() == begin.timeline());
-    let leads_there = |wal: &WalRange| {
+    let leads_to_fork = |wal: &WalRange| {
         Segment::parse(&wal.last, begin.size()).is_ok_and(|last| match history {
             Some(history) if wal.stop_lsn > 0 => history.holds_until(last.timeline(), Lsn(wal.stop_lsn)),
             _ => last.number() <= begin.number(),
@@ -220,9 +226,9 @@ fn judge(
     let is_before = |snapshot: &Snapshot| {
         snapshot.id != newest.id
             && Generation::of_snapshot(snapshot.sequence) == source.generation()
-            && snapshot.wal.as_ref().is_some_and(leads_there)
+            && snapshot.wal.as_ref().is_some_and(leads_to_fork)
     };
-    newest_whole(view, &source.source, is_before)?.map_or(Ok(found), |older| from(&older))
+    newest_whole(view, &source.source, is_before)?.map_or(Ok(found), |older| evaluate_from(&older))
 }
 
 fn newest_whole(
@@ -233,7 +239,8 @@ fn newest_whole(
     crate::selection::newest_base(view, name, fits)
 }
 
-/// The journal behind a segment; also the first file of that segment's timeline, and what earlier timelines have behind that one.
+/// Lists the journal's files from `segment` on. Also includes the first file of that segment's timeline, and the files
+/// of earlier timelines after that position.
 fn files_from(view: &CatalogView, source: &Source, segment: &str) -> Result<Vec<ArchivedFile>> {
     let key = |name: &str| keys::journal_file(&source.source, source.generation(), name);
     let mut files: Vec<JournalFile> = Vec::new();
@@ -248,7 +255,7 @@ fn files_from(view: &CatalogView, source: &Source, segment: &str) -> Result<Vec<
     };
     read("", segment)?;
     let timeline = Segment::parse(segment, SegmentSize::MIN).map_or(1, |segment| segment.timeline().get());
-    // A timeline's history sorts before its segments.
+    // A timeline's history file sorts before its segments.
     let (prefix, history) = (
         key(&format!("{timeline:08X}")),
         key(&format!("{timeline:08X}.history")),

@@ -1,4 +1,5 @@
-//! Recovery plans that could not run, runs that need a person, and recovered data that has no backup.
+//! Alerts for recovery plans that are not ready to run, runs that need an operator, and recovered data that has no
+//! backup.
 
 use super::Concern;
 use crate::{
@@ -18,14 +19,14 @@ pub(super) fn concerns(surroundings: &Surroundings<'_>) -> Result<Vec<Concern>> 
         let mut unprotected = recovered::find(view, surroundings.fleet, name)?;
         unprotected.retain(|data| !data.is_backed_up);
         if let Some(first) = unprotected.first() {
-            let what =
+            let subject =
                 (first.original.as_ref()).map_or_else(|| format!("step {}", first.step), ToString::to_string);
             let others = match unprotected.len() - 1 {
                 0 => String::new(),
                 count => format!(", and {count} more"),
             };
             let text = format!(
-                "the recovered application is unprotected, because it has not been backed up since the run ({what} on \
+                "the recovered application is unprotected, because it has not been backed up since the run ({subject} on \
                  agent {}{others})",
                 first.agent
             );

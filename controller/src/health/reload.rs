@@ -1,4 +1,5 @@
-//! Settings that an agent could not apply when it reloaded `agent.toml`. They put each of its sources at risk.
+//! Alerts for settings that an agent could not apply when it reloaded `agent.toml`. They put each of its sources at
+//! risk.
 
 use super::Concern;
 use crate::{catalog::model::Source, fleet::Fleet};
@@ -6,11 +7,11 @@ use holdfast_core::Name;
 
 pub(super) fn unapplied(source: &Source, fleet: &dyn Fleet) -> Vec<Concern> {
     let name = &source.source;
-    let of_agent = |agent: &Name| {
+    let agent_concern = |agent: &Name| {
         let problems = fleet.queues(agent)?.unapplied;
         let key = format!("reload {name} {agent}");
         let text = format!("on {agent}, {}", problems.join("; "));
         (!problems.is_empty()).then(|| Concern::new(key, name.to_string(), text).broken())
     };
-    source.agents().filter_map(of_agent).collect()
+    source.agents().filter_map(agent_concern).collect()
 }

@@ -1,4 +1,4 @@
-//! What is wrong with copies at further sites.
+//! Checks the secondary stores and their sites, and whether each source has the copies that its policy requires.
 
 use super::{Concern, Health, Report, members, protection::Copies};
 use crate::{
@@ -20,7 +20,7 @@ use std::collections::HashMap;
 pub(super) struct Storage {
     /// Why the primary store cannot be relied on.
     primary_fault: Option<String>,
-    /// How many objects of each vault the primary store lacks.
+    /// The number of objects of each vault that are missing from the primary store.
     lacking: HashMap<VaultId, u64>,
     placement: Placement,
     stores: Vec<ReplicaReport>,
@@ -28,7 +28,7 @@ pub(super) struct Storage {
 }
 
 impl Storage {
-    /// Whether a source has the copies that its policy demands, given its newest restorable snapshot.
+    /// Whether a source has the copies that its policy requires, given its newest restorable snapshot.
     pub fn copies(
         &self,
         view: &CatalogView,
@@ -50,7 +50,8 @@ impl Storage {
         })
     }
 
-    /// The same for a source without snapshots. Secondary stores receive its pages, but not its tail.
+    /// Like `copies`, for a source without snapshots. Secondary stores receive its journal pages, but not its stream
+    /// tail.
     pub fn journal_copies(
         &self,
         view: &CatalogView,
@@ -80,7 +81,8 @@ impl Storage {
         Ok(true)
     }
 
-    /// `has_first_copy` says whether any of a site's working stores has data of the source.
+    /// The state of a vault's copies. `has_first_copy` returns whether any of a site's working stores has data of the
+    /// source.
     fn vault_copies(
         &self,
         view: &CatalogView,
@@ -91,10 +93,10 @@ impl Storage {
         if let Some(fault) = &self.primary_fault {
             return Ok(Copies::Failing(fault.clone()));
         }
-        if let Some(lacks @ 1..) = self.lacking.get(&vault).copied() {
+        if let Some(missing @ 1..) = self.lacking.get(&vault).copied() {
             return Ok(Copies::Failing(format!(
                 "the primary store lacks {} of its vault",
-                count_of(lacks, "object")
+                count_of(missing, "object")
             )));
         }
         if !view.damaged_packs(Some(vault))?.is_empty() {
@@ -145,6 +147,7 @@ fn has_root(stores: &[&ReplicaReport], vault: VaultId, id: SnapshotId) -> bool {
 }
 
 impl Health {
+    /// Adds the status and concerns of the secondary stores to `report`, and returns the state of all stores.
     pub(super) async fn copies(
         &self,
         view: &CatalogView,
@@ -174,10 +177,10 @@ impl Health {
                 });
             }
         }
-        let (lacks, healed) = (self.sites.primary_lacks(), self.sites.healed());
-        if lacks > 0 {
+        let (missing, healed) = (self.sites.primary_lacks(), self.sites.healed());
+        if missing > 0 {
             let text = format!(
-                "the primary store lacks {lacks} objects; they are being restored from secondary stores where possible"
+                "the primary store lacks {missing} objects; they are being restored from secondary stores where possible"
             );
             concerns.push(Concern::new("refill", "", text).broken());
         }
@@ -190,23 +193,23 @@ impl Health {
                     .helps("the controller log lists them; check the affected disk"),
             );
         }
-        let is_sound = lacks == 0
+        let is_sound = missing == 0
             && view.damaged_packs(None)?.is_empty()
             && report.stores.iter().all(|store| store.state != "unreachable");
         report.rule = rule::judge(view, &placement, &stores, is_sound, now)?;
         report.copies = stores.iter().map(|store| store.status.clone()).collect();
         report.healed = healed;
-        let lacking = self.sites.primary_lacks_by_vault();
+        let missing_by_vault = self.sites.primary_lacks_by_vault();
         let primary_fault = match report.stores.iter().find(|store| store.state != "ok") {
             Some(store) => Some(format!("store {} is in state {}", store.location, store.state)),
             None if report.stores.is_empty() => Some("no store is configured".into()),
-            None => lacking
+            None => missing_by_vault
                 .is_none()
-                .then(|| format!("the primary store lacks {lacks} objects")),
+                .then(|| format!("the primary store lacks {missing} objects")),
         };
         Ok(Storage {
             primary_fault,
-            lacking: lacking.unwrap_or_default(),
+            lacking: missing_by_vault.unwrap_or_default(),
             placement,
             stores,
             members: self.member.statuses(),
@@ -214,7 +217,7 @@ impl Health {
     }
 }
 
-/// A site is as good as its best store, so that disks can take turns.
+/// Checks a site by its best store, so that removable disks can be rotated.
 fn of_site(site: &Name, demand: &Demand, stores: &[ReplicaReport]) -> Option<Concern> {
     let concern = |text: String| Concern::new(format!("site {site}"), format!("site {site}"), text).broken();
     let stores: Vec<_> = stores
@@ -255,11 +258,11 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
         ..concern
     };
     let mut concerns = Vec::new();
-    let is_carried_away = store.is_away && store.document.removable;
-    if !status.error.is_empty() && !is_carried_away {
+    let is_unplugged = store.is_away && store.document.removable;
+    if !status.error.is_empty() && !is_unplugged {
         concerns.push(concern("copy", &status.error).broken());
     }
-    if let Some(error) = store.last_failure.as_ref().filter(|_| is_carried_away) {
+    if let Some(error) = store.last_failure.as_ref().filter(|_| is_unplugged) {
         concerns.push(concern(
             "copy",
             &format!("copying failed when the store was last connected: {error}"),

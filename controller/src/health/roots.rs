@@ -1,4 +1,4 @@
-//! Snapshots and WAL pages whose root object is corrupt or missing.
+//! Alerts for snapshots and WAL pages whose root object is corrupt or missing.
 
 use super::Concern;
 use crate::{
@@ -13,7 +13,7 @@ use holdfast_core::{SnapshotId, count_of, is_range_entry, limits};
 use holdfast_store::ObjectName;
 use std::collections::HashSet;
 
-/// At most one concern for the source's snapshots, and one for its WAL.
+/// Adds at most one concern for the source's snapshots, and one for its WAL.
 pub(super) fn damage(view: &CatalogView, source: &Source, concerns: &mut Vec<Concern>) -> Result<()> {
     let name = &source.source;
     let (pages, snapshots): (Vec<_>, Vec<_>) = view
@@ -76,7 +76,8 @@ fn others(count: usize, noun: &str) -> String {
     }
 }
 
-/// What makes the newest state recoverable again; none if that does not depend on these pages.
+/// Returns the remedy that makes the newest state recoverable again, or `None` if that state does not depend on these
+/// pages.
 fn remedy_for_pages(
     view: &CatalogView,
     source: &Source,
@@ -89,7 +90,7 @@ fn remedy_for_pages(
     loop {
         let files = view.journal_files(name, source.generation(), after.as_deref(), limits::LIST_PAGE)?;
         for file in files.items.iter().filter(|file| pages.contains(&file.page)) {
-            // Later backups need a timeline's history too.
+            // Later backups also need a timeline's history file, so a new backup does not help.
             if segment_of(&file.name).is_none() && !is_range_entry(&file.name) {
                 return Ok(Some(format!("run `holdfastctl journal reset {name}`")));
             }

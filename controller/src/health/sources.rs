@@ -1,4 +1,5 @@
-//! What is wrong with sources: no backup in time, not all of it, WAL that waits.
+//! Checks each source for overdue, partial or untested backups, unarchived WAL and waiting jobs, and derives its
+//! protection state.
 
 use super::{
     Concern, Counts, HOUR_MS, Health, Protection, Report, SourceHealth,
@@ -22,9 +23,9 @@ use crate::{
 use holdfast_core::{UnixMillis, count_of, limits};
 use jiff::tz::{Offset, TimeZone};
 
-/// So long before the snapshots of a deleted host go, that is told.
+/// How long before a deleted host's snapshots expire the warning starts.
 const EXPIRY_NOTICE_MS: u64 = 14 * 24 * HOUR_MS;
-/// A job that nobody has taken on for so long is told.
+/// A job that has waited this long for an agent causes a warning.
 const WAITING_MS: u64 = HOUR_MS;
 
 impl Health {
@@ -37,7 +38,7 @@ impl Health {
         now: UnixMillis,
         report: &mut Report,
     ) -> Result<()> {
-        // Concerns about copies can name a source too.
+        // Earlier concerns about copies can also name a source.
         let earlier = report.concerns.len();
         let mut defaults_to_utc = false;
         let mut after = None;
@@ -68,12 +69,12 @@ impl Health {
                     self.queues(source, &mut report.concerns);
                 }
                 let waiting = self.stream(view, source, now, report)?;
-                let of_copies = report.concerns[..earlier]
+                let copy_concerns = report.concerns[..earlier]
                     .iter()
                     .filter(|concern| concern.source.as_ref() == Some(&source.source));
                 let defect = report.concerns[first..]
                     .iter()
-                    .chain(of_copies)
+                    .chain(copy_concerns)
                     .find(|concern| concern.is_broken);
                 let defect =
                     defect
@@ -132,7 +133,8 @@ impl Health {
         }
     }
 
-    /// The verdict on a source that takes no snapshots: a current journal with its copies protects it.
+    /// The protection state of a source that takes no snapshots. It is protected by a current journal with the required
+    /// copies.
     fn judge_journal(
         &self,
         view: &CatalogView,
@@ -162,43 +164,44 @@ impl Health {
         })
     }
 
-    /// WAL that waits elsewhere, and what keeps it there. As the agents last said: asking each of them would take its time.
+    /// Reports WAL that is waiting on agents, and the cause. Uses the agents' latest reports, because querying each
+    /// agent would be slow.
     fn queues(&self, source: &Source, concerns: &mut Vec<Concern>) {
         let name = &source.source;
-        for tail in source.journal.iter().flat_map(|journal| &journal.tails) {
-            let report = self.fleet.queues(&tail.agent);
+        for spool in source.journal.iter().flat_map(|journal| &journal.tails) {
+            let report = self.fleet.queues(&spool.agent);
             let queue =
-                queue_of(report.as_ref(), &tail.agent, name).filter(|queue| queue.mark == tail.mark[..]);
+                queue_of(report.as_ref(), &spool.agent, name).filter(|queue| queue.mark == spool.mark[..]);
             if queue.is_none() {
                 let text = format!(
                     "agent {} is offline or was lost, and its spool may contain unarchived WAL",
-                    tail.agent
+                    spool.agent
                 );
-                let concern = Concern::new(format!("spool {name} {}", tail.agent), name.to_string(), text);
+                let concern = Concern::new(format!("spool {name} {}", spool.agent), name.to_string(), text);
                 concerns.push(concern.helps(format!(
                     "to recover without that WAL, use `restore --accept-loss`; if the spool is permanently lost, \
                      run `journal give-up {name} --agent {}`",
-                    tail.agent
+                    spool.agent
                 )));
             }
         }
         for agent in source.agents() {
             let report = self.fleet.queues(agent);
             let alerts = queue_of(report.as_ref(), agent, name).map(|queue| queue.alerts.as_slice());
-            // Whose it is need not be said of the source's own.
-            let whose = if *agent == name.agent {
+            // Name the agent only if it is not the source's own.
+            let agent_suffix = if *agent == name.agent {
                 String::new()
             } else {
                 format!(" at {agent}")
             };
             for (number, alert) in alerts.unwrap_or_default().iter().enumerate() {
                 let key = format!("wal {name} {agent} {number}");
-                concerns.push(Concern::new(key, format!("{name}{whose}"), alert).broken());
+                concerns.push(Concern::new(key, format!("{name}{agent_suffix}"), alert).broken());
             }
         }
     }
 
-    /// Jobs that wait for an agent.
+    /// Reports jobs that have waited too long for an agent.
     pub(super) fn waiting(
         &self,
         view: &CatalogView,
@@ -207,18 +210,22 @@ impl Health {
     ) -> Result<()> {
         let is_waiting = |state| matches!(state, JobState::Queued | JobState::Offered);
         for job in view.active_jobs(None)? {
-            let waits = now.saturating_sub(job.created_at);
-            if !is_waiting(job.state) || waits < WAITING_MS || waits_for_window(view, &job, now)? {
+            let waited_ms = now.saturating_sub(job.created_at);
+            if !is_waiting(job.state) || waited_ms < WAITING_MS || waits_for_window(view, &job, now)? {
                 continue;
             }
-            let why = if !self.fleet.is_connected(&job.agent) {
+            let reason = if !self.fleet.is_connected(&job.agent) {
                 format!("agent {} is not connected", job.agent)
             } else if job.attempt > 1 {
                 format!("it was interrupted {}", count_of(job.attempt - 1, "time"))
             } else {
                 format!("agent {} has no free job slot", job.agent)
             };
-            let text = format!("job {} has been waiting for {} h: {why}", job.id, waits / HOUR_MS);
+            let text = format!(
+                "job {} has been waiting for {} h: {reason}",
+                job.id,
+                waited_ms / HOUR_MS
+            );
             let mut concern = Concern::new(format!("job {}", job.id), job.source.to_string(), text);
             (concern.since, concern.source) = (job.created_at, Some(job.source));
             concerns.push(concern);
@@ -233,7 +240,7 @@ fn count(source: &Source, evidence: &Evidence, now: UnixMillis, counts: &mut Cou
     if let Some(test) = &source.last_test {
         counts.tested_at = counts.tested_at.max(test.at);
     }
-    // Nobody can back up what a deleted host had.
+    // A deleted host cannot be backed up, so it is not counted as late or unprotected.
     if evidence.is_retired {
         return;
     }
@@ -250,10 +257,10 @@ fn count(source: &Source, evidence: &Evidence, now: UnixMillis, counts: &mut Cou
     }
 }
 
-/// The concerns that follow from the evidence. Defects and failing stores have concerns of their own.
+/// The concerns that follow from the evidence. Defects and failing stores are reported separately.
 fn shortfalls(source: &Source, evidence: &Evidence, now: UnixMillis) -> Vec<Concern> {
     let name = &source.source;
-    let about = |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
+    let concern_for = |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
     let mut concerns = Vec::new();
     if evidence.is_retired {
         return concerns;
@@ -263,17 +270,17 @@ fn shortfalls(source: &Source, evidence: &Evidence, now: UnixMillis) -> Vec<Conc
         let remedy = format!("see `get schedule {name}`, fix the cause, then run `backup run {name} --wait`");
         concerns.push(Concern {
             since,
-            ..about("backup", &text).broken().helps(remedy)
+            ..concern_for("backup", &text).broken().helps(remedy)
         });
     } else if evidence.saved_at.is_none() {
         concerns.push(Concern {
             is_quiet: true,
-            ..about("first", "it has no snapshot yet").helps(format!("run `backup run {name}`"))
+            ..concern_for("first", "it has no snapshot yet").helps(format!("run `backup run {name}`"))
         });
     }
     if let Some(obstacle) = &evidence.obstacle {
         concerns.push(
-            about("plan", obstacle)
+            concern_for("plan", obstacle)
                 .broken()
                 .helps("no backup is scheduled until the policy is corrected"),
         );
@@ -284,7 +291,7 @@ fn shortfalls(source: &Source, evidence: &Evidence, now: UnixMillis) -> Vec<Conc
         );
         concerns.push(Concern {
             since: *since,
-            ..about("lost", text).broken().helps(remedy)
+            ..concern_for("lost", text).broken().helps(remedy)
         });
     }
     concerns
@@ -343,7 +350,7 @@ fn backups(
         concern.since = test.at;
         concerns.push(concern.helps(format!("see `describe jobs {}`", test.job)));
     }
-    // Without a scratch directory, or room in it, a planned test comes to no verdict.
+    // A scheduled test yields no result if its scratch directory is missing or full.
     let planned = outlook.filter(|outlook| outlook.policy.policy.test_restore.is_some());
     if planned
         .is_some_and(|outlook| outlook.plan.tested > source.last_test.as_ref().map_or(0, |test| test.at))
@@ -368,7 +375,7 @@ fn backups(
 fn warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern>> {
     let outcome = view.job(latest.job)?.and_then(|job| job.outcome);
     let mut findings = outcome.into_iter().flat_map(|outcome| outcome.findings);
-    // Anomalies are the only warnings with a fix, and have a concern of their own.
+    // Skip warnings with a fix: only anomalies have one, and they are reported separately.
     Ok(findings
         .find(|finding| finding.what == "warning" && finding.fix.is_empty())
         .map(|finding| {
@@ -382,7 +389,7 @@ fn warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern>> {
         }))
 }
 
-/// The last snapshots of a deleted host are about to go.
+/// Warns that the last snapshots of a deleted host are about to expire.
 fn expires(source: &Source, kept_until: Option<UnixMillis>, now: UnixMillis) -> Option<Concern> {
     let name = &source.source;
     let is_near = |until: &u64| (now..now.saturating_add(EXPIRY_NOTICE_MS)).contains(until);
@@ -398,7 +405,7 @@ fn expires(source: &Source, kept_until: Option<UnixMillis>, now: UnixMillis) -> 
     )))
 }
 
-/// A source whose newest snapshot lacks something.
+/// The concern for a source whose newest snapshot is partial.
 fn not_whole(source: &Source, latest: &Snapshot) -> Concern {
     let name = &source.source;
     let example = latest.problems.first().map(|problem| {

@@ -1,4 +1,4 @@
-//! Remembers the spans of each journal, so that a health check reads only the range entries that are new.
+//! Caches the spans of each journal, so that a health check reads only the new range entries.
 
 use crate::{
     catalog::{
@@ -15,14 +15,14 @@ use std::{
     sync::Arc,
 };
 
-/// Most journals that are remembered; beyond that, the cache starts again.
+/// Maximum number of cached journals. The cache is cleared when it is full.
 const JOURNALS_MAX: usize = 100_000;
 
 /// The spans of journals that hold only streams. Clones share their content.
 #[derive(Clone, Default)]
 pub struct SpanCache(Arc<Mutex<HashMap<SourceRef, Known>>>);
 
-/// Any change to these can remove data from the spans.
+/// The cache key of a journal's spans. A change to any field can remove data from them.
 #[derive(Clone, PartialEq, Eq)]
 struct Version {
     created_at: UnixMillis,
@@ -39,7 +39,7 @@ struct Known {
 }
 
 impl SpanCache {
-    /// The same as [`crate::catalog::query::ranges::RangeQueries::spans`].
+    /// A cached equivalent of [`crate::catalog::query::ranges::RangeQueries::spans`].
     pub(super) fn spans(&self, view: &CatalogView, source: &Source) -> Result<Vec<Span>> {
         let Some(journal) = &source.journal else {
             return Ok(Vec::new());
@@ -57,7 +57,7 @@ impl SpanCache {
         let cached = self.0.lock().get(&source.source).cloned();
         let cached = cached.filter(|known| known.version == empty.version);
         let known = match cached.map(|known| known.update(view, source)).transpose()? {
-            // An import can add entries before the last one.
+            // Rescan if entries are missing, because an import can add entries before the last one.
             Some(known) if known.entries >= journal.files => known,
             _ => empty.update(view, source)?,
         };

@@ -10,7 +10,7 @@ use crate::{
 use holdfast_core::{Name, SourceRef};
 use holdfast_proto::v1::StandbyStatus;
 
-/// The most standbys in one report.
+/// Maximum number of standbys in one report.
 const STANDBYS_MAX: usize = 1000;
 const CHECK_SERVER: &str = "check the standby's server log and its section in agent.toml";
 const STATES: [&str; 6] = [
@@ -27,7 +27,7 @@ pub(super) fn add(view: &CatalogView, fleet: &dyn Fleet, scope: &Scope, report: 
     for agent in agents.iter().filter(|agent| scope.has_vault(agent.vault)) {
         let reported = fleet.queues(&agent.name).map(|queues| queues.standbys);
         for standby in reported.unwrap_or_default() {
-            // Names from agents are printed in terminals.
+            // Validate the names that agents report, because they are printed in terminals.
             let (Ok(name), Ok(source)) = (standby.name.parse::<Name>(), standby.source.parse::<SourceRef>())
             else {
                 continue;

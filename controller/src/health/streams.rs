@@ -1,4 +1,4 @@
-//! The health of followed sources: their followers, and the times that their streams cover.
+//! Checks followed sources: the state of their followers, and the periods that their streams cover.
 
 use super::{
     Concern, DAY_MS, Health, Report,
@@ -20,13 +20,13 @@ use holdfast_proto::v1;
 
 /// How long a new stream may wait for its backup to start.
 const BASE_WAIT_MS: u64 = 10 * 60_000;
-/// Longest detail of a follower in `status`, in bytes.
+/// Maximum length of a follower's detail text in `status`, in bytes.
 const DETAIL_MAX: usize = 200;
 
-/// Everything that is known about the streams of one source.
+/// The state of one source's streams.
 struct Streams {
     followers: Followers,
-    /// For PostgreSQL, it has only the reported gaps.
+    /// For PostgreSQL, this has only the reported gaps.
     coverage: Coverage,
     /// When the newest stream began.
     restarted_at: UnixMillis,
@@ -57,10 +57,11 @@ impl Health {
             return Ok(None);
         }
         let (name, streams) = (&source.source, self.streams(view, source)?);
-        let about = |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
-        let (standing, mut waiting) = (streams.followers.judge(now).1, None);
+        let concern_for =
+            |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
+        let (recording, mut waiting) = (streams.followers.judge(now).1, None);
         let mut limit = None;
-        match standing {
+        match recording {
             Standing::Current => {}
             Standing::Waiting(reason) => waiting = Some(reason),
             Standing::Failing(mut text, remedy) => {
@@ -72,7 +73,7 @@ impl Health {
                 }
                 report
                     .concerns
-                    .push(about("stream", &text).broken().helps(remedy));
+                    .push(concern_for("stream", &text).broken().helps(remedy));
                 limit = Some(("stream-stopped", remedy.to_owned()));
             }
         }
@@ -85,12 +86,14 @@ impl Health {
                 waiting = Some("waiting for the backup that its stream starts from".into());
             } else {
                 let text = "new data cannot be recovered, because no backup belongs to its current stream";
-                report.concerns.push(about("base", text).broken().helps(&remedy));
+                report
+                    .concerns
+                    .push(concern_for("base", text).broken().helps(&remedy));
             }
             limit = limit.or(Some(("no-base", remedy)));
         }
         if let Some(problem) = &streams.tail_problem {
-            report.concerns.push(about("tail", problem).broken());
+            report.concerns.push(concern_for("tail", problem).broken());
         }
         let is_failing = limit
             .as_ref()
@@ -111,7 +114,7 @@ impl Health {
             );
             report.concerns.push(Concern {
                 since: gap.to,
-                ..about("gap", &text).helps(format!("see `holdfastctl describe journal {name}`"))
+                ..concern_for("gap", &text).helps(format!("see `holdfastctl describe journal {name}`"))
             });
         }
         let until = match source.postgres {
@@ -134,8 +137,8 @@ impl Health {
         Ok(waiting)
     }
 
-    /// The periods and gaps of a source's current journal; none if it has no streams. For PostgreSQL, `until` is the
-    /// latest recoverable time.
+    /// The periods and gaps of a source's current journal, or `None` if it has no streams. For PostgreSQL, `until` is
+    /// the latest recoverable time.
     pub(crate) fn coverage(
         &self,
         source: &Source,
@@ -171,7 +174,7 @@ impl Health {
         }))
     }
 
-    /// The agent that should back a source up now, because its stream is of no use without a new snapshot.
+    /// The agent that should back up a source now, because its stream is unusable without a new snapshot.
     pub(crate) fn agent_for_base(&self, view: &CatalogView, source: &Source) -> Result<Option<Name>> {
         if !source.is_followed() || source.is_journal_only() {
             return Ok(None);
@@ -181,7 +184,8 @@ impl Health {
             return Ok(None);
         };
         let started_at = streams.backup.map_or(0, |(started_at, _)| started_at);
-        // For other kinds, the snapshots' positions show whether one fits, also after the agent has restarted.
+        // For other kinds, the snapshots' positions show whether one matches the stream, even after the agent has
+        // restarted.
         let is_needed = match source.postgres {
             Some(_) => report.needs_backup_since > started_at,
             None => streams.coverage.lacks_base,
@@ -189,7 +193,8 @@ impl Health {
         Ok((is_needed && report.state == "streaming").then(|| agent.clone()))
     }
 
-    /// Followers that cannot release what they hold at a source that is no longer followed, such as a replication slot.
+    /// Reports followers that cannot release their resources, such as a replication slot, at a source that is no longer
+    /// followed.
     pub(super) fn leftovers(
         &self,
         view: &CatalogView,
@@ -221,7 +226,7 @@ impl Health {
 
     fn streams(&self, view: &CatalogView, source: &Source) -> Result<Streams> {
         let name = &source.source;
-        // In this order, data that moves on from an agent to the tail, or from there to a page, is not missed.
+        // Read the agents, then the tail, then the catalog, so that data moving in that direction is not missed.
         let connected = source.agents().filter(|agent| self.fleet.is_connected(agent));
         let agents: Vec<_> = connected
             .map(|agent| (agent.clone(), self.follower(agent, name)))
@@ -316,7 +321,7 @@ fn reported(name: &SourceRef, followers: &Followers, has_stopped: bool) -> Vec<C
     concerns
 }
 
-/// `limit` is the reason why new data is not becoming recoverable, and its remedy.
+/// Builds the recoverability message. `limit` is the reason why new data is not becoming recoverable, and its remedy.
 fn recoverable(
     name: &SourceRef,
     until: UnixMillis,

@@ -1,4 +1,5 @@
-//! Backups that a store has and the catalog lacks, as after a rebuild from an older disk. Whoever restores must hear of newer ones.
+//! Finds backups that a store has but the catalog lacks, as after a rebuild from an older disk. A restore must warn if
+//! any are newer than its snapshot.
 
 use super::Health;
 use crate::{
@@ -8,7 +9,8 @@ use crate::{
 use holdfast_core::SourceRef;
 
 impl Health {
-    /// Locations of the stores that have such a root in the source's vault, younger than the source's newest snapshot.
+    /// The locations of the stores that have an unknown root in the source's vault which is newer than the source's
+    /// newest snapshot.
     pub(crate) fn stores_ahead(&self, view: &CatalogView, source: &SourceRef) -> Result<Vec<String>> {
         let Some(newest) = view.snapshots_of(source, None, 1)?.items.pop() else {
             return Ok(Vec::new());
@@ -16,7 +18,8 @@ impl Health {
         let mut ahead = Vec::new();
         let primary = self.maintenance.unknown_roots().newest;
         for (location, id) in self.sites.newest_unknown(newest.vault, &primary) {
-            // Ids begin with their time. It may have been committed since the store was listed.
+            // IDs start with a timestamp, so they compare by age. The root may have been committed since the store was
+            // listed.
             if id > newest.id && view.snapshot(id)?.is_none() && view.journal_page(id)?.is_none() {
                 ahead.push(location);
             }

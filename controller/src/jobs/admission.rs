@@ -13,7 +13,8 @@ use holdfast_core::{JobId, Name, UnixMillis, limits::AGENT_JOBS_MAX};
 use holdfast_policy::admit;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The queued jobs that must wait for a slot. `active` has all unfinished jobs of the agents concerned.
+/// Returns the queued jobs that must wait for a slot. `active` must contain all unfinished jobs of the agents
+/// concerned.
 ///
 /// An agent starts jobs in the order in which they are offered, so it is offered no more than it can start.
 pub(crate) fn held_back(view: &CatalogView, active: &[Job], now: UnixMillis) -> Result<BTreeSet<JobId>> {

@@ -1,4 +1,4 @@
-//! Hands queued jobs to connected agents, and gives up jobs whose agents fell silent.
+//! Offers queued jobs to connected agents, and abandons the attempts of agents that stop responding.
 
 use super::{Hub, admission::held_back};
 use crate::{
@@ -22,49 +22,53 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-/// How often silent jobs are looked for.
+/// How often to check for jobs whose agent has stopped responding.
 const SILENCE_CHECK: Duration = Duration::from_secs(1);
 
-/// How often offers are made again that no agent has accepted: it has no room for them yet, or they were lost.
+/// How often to repeat offers that were not accepted, because the agent had no free slot or the offer was lost.
 const OFFER_AGAIN: Duration = Duration::from_secs(5);
 
-/// Offers queued jobs whenever the catalog changed, and again while no agent accepts them, until told to stop.
+/// Offers queued jobs whenever the catalog changes, and repeats unaccepted offers periodically, until `stop` is
+/// cancelled.
 pub async fn dispatch(catalog: Catalog, hub: Arc<Hub>, stop: CancellationToken) {
     let mut applied = catalog.subscribe();
-    let mut again = tokio::time::interval(OFFER_AGAIN);
-    again.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut offered_too = false;
+    let mut reoffer = tokio::time::interval(OFFER_AGAIN);
+    reoffer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut repeat_offers = false;
     loop {
         applied.borrow_and_update();
-        if let Err(error) = offer_queued(&catalog, &hub, offered_too).await {
+        if let Err(error) = offer_queued(&catalog, &hub, repeat_offers).await {
             tracing::warn!(%error, "cannot dispatch queued jobs; will retry");
         }
-        offered_too = tokio::select! {
+        repeat_offers = tokio::select! {
             () = stop.cancelled() => return,
             changed = applied.changed() => match changed {
                 Ok(()) => false,
                 Err(_) => return,
             },
-            _ = again.tick() => true,
+            _ = reoffer.tick() => true,
         };
     }
 }
 
-async fn offer_queued(catalog: &Catalog, hub: &Hub, offered_too: bool) -> Result<()> {
+async fn offer_queued(catalog: &Catalog, hub: &Hub, repeat_offers: bool) -> Result<()> {
     let now = catalog.now();
-    let doubles = hub.doubles();
+    let cloned_agents = hub.doubles();
     let active = catalog.view().active_jobs(None)?;
     let held = held_back(&catalog.view(), &active, now)?;
     for job in active {
         let is_due = match job.state {
             JobState::Queued => job.not_before <= now,
-            JobState::Offered => offered_too,
+            JobState::Offered => repeat_offers,
             _ => false,
         };
         if is_due && move_backup(catalog, hub, &job).await? {
             continue;
         }
-        if is_due && !held.contains(&job.id) && hub.is_connected(&job.agent) && !doubles.contains(&job.agent)
+        if is_due
+            && !held.contains(&job.id)
+            && hub.is_connected(&job.agent)
+            && !cloned_agents.contains(&job.agent)
         {
             offer(catalog, hub, &job).await?;
         }
@@ -99,10 +103,10 @@ async fn move_backup(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<bool> {
     }
 }
 
-/// Offers one job: noted in the catalog first, so that a new leader knows.
+/// Offers one job. The offer is recorded in the catalog first, so that a new leader knows about it.
 ///
 /// # Errors
-/// When the catalog cannot answer.
+/// If the catalog fails.
 pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()> {
     if waits_for_window(&catalog.view(), job, catalog.now())? {
         return Ok(());
@@ -123,7 +127,7 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
     Ok(())
 }
 
-/// The offer as it goes over the wire; none when the source is gone meanwhile.
+/// Builds the offer message. Returns `None` if the source has been deleted in the meantime.
 fn offer_of(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
     let work = match &job.work {
         JobWork::Backup => match view.source(&job.source)? {
@@ -175,7 +179,7 @@ fn offer_of(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
     }))
 }
 
-/// Gives up running jobs of which nothing was heard for a lease's term, until told to stop.
+/// Abandons running jobs whose agent has not reported for a full lease period, until `stop` is cancelled.
 pub async fn lose_jobs_without_agent(catalog: Catalog, hub: Arc<Hub>, stop: CancellationToken) {
     loop {
         tokio::select! {
@@ -212,7 +216,7 @@ fn trace_lost_attempt(job: &Job, reason: &str) {
     trace::set_error(&span, "interrupted", reason);
 }
 
-/// Gives one attempt up: a backup is queued again, a restore ends interrupted.
+/// Abandons one attempt. A backup is queued again, and a restore ends as interrupted.
 pub(crate) async fn lose(catalog: &Catalog, hub: &Hub, job: &Job, reason: &str) {
     tracing::warn!(job = %job.id, agent = %job.agent, reason, "a job attempt was lost");
     trace_lost_attempt(job, reason);

@@ -12,22 +12,23 @@ use tokio::{sync::Mutex, time::Instant};
 
 /// The lists are reused for this multiple of the time that it took to compute them, which bounds the cost of a large catalog.
 const REUSE_FACTOR: u32 = 50;
-/// They are reused for at least this long.
+/// Minimum time for which the lists are reused.
 const REUSE_MIN: Duration = Duration::from_millis(200);
 
-/// Members are not indexed by agent, so one scan of the sources serves all agents.
+/// A cache of all agents' lists. Source members are not indexed by agent, so one scan of the sources serves all agents.
 #[derive(Default)]
 pub(crate) struct FollowedLists(Mutex<Option<Lists>>);
 
 struct Lists {
-    /// They include at least the entries up to this one.
+    /// The lists reflect at least the log entries up to this index.
     index: u64,
     reuse_until: Instant,
     by_agent: BTreeMap<Name, FollowedSources>,
 }
 
 impl FollowedLists {
-    /// The agent's list, including every entry that was applied before the call. It waits if a new scan is not due yet.
+    /// Returns the agent's list, reflecting every entry that was applied before the call. Waits if a new scan is not
+    /// due yet.
     pub async fn of(&self, view: &CatalogView, agent: &Name) -> Result<FollowedSources> {
         let needed = view.applied_index();
         let mut lists = self.0.lock().await;
@@ -43,7 +44,7 @@ impl FollowedLists {
 }
 
 fn scan(view: &CatalogView) -> Result<Lists> {
-    let (index, began) = (view.applied_index(), Instant::now());
+    let (index, started) = (view.applied_index(), Instant::now());
     let mut by_agent = BTreeMap::<Name, FollowedSources>::new();
     let mut after = None;
     loop {
@@ -67,7 +68,7 @@ fn scan(view: &CatalogView) -> Result<Lists> {
         if after.is_none() {
             return Ok(Lists {
                 index,
-                reuse_until: Instant::now() + (began.elapsed() * REUSE_FACTOR).max(REUSE_MIN),
+                reuse_until: Instant::now() + (started.elapsed() * REUSE_FACTOR).max(REUSE_MIN),
                 by_agent,
             });
         }

@@ -1,4 +1,5 @@
-//! The control streams that agents hold open, and what came through them last.
+//! Tracks the agents' open control streams and the latest state received on them: job progress, queue reports and
+//! address probes.
 
 use super::followed::FollowedLists;
 use crate::fleet::Fleet;
@@ -14,39 +15,41 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Messages to one agent that wait for its stream; a slower agent loses its stream and comes back.
+/// Maximum number of messages queued on one agent's control stream. Further sends fail until the agent catches up or
+/// reconnects.
 pub const STREAM_QUEUE: usize = 64;
 
-/// Questions about queues that wait for answers; more are not asked, which counts as no answer.
+/// Maximum number of outstanding requests for queue reports. Further requests are treated as unanswered.
 const QUESTIONS_MAX: usize = 256;
-/// How long an answer is waited for. Agents answer from memory.
+/// How long to wait for a queue report. Agents answer from memory.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
 
-/// So long after its last attempt to connect, a second machine with an agent's identity counts as running. Agents try each 30 s.
+/// A second machine with an agent's identity counts as running for this long after its last connection attempt. Agents
+/// retry every 30 s.
 const DOUBLE_TERM: Duration = Duration::from_secs(45);
 
-/// The longest DNS name, with a port.
+/// Maximum length of a DNS name with a port.
 const ADDRESS_LEN_MAX: usize = 260;
 
 struct Stream {
     number: u64,
-    /// Of the agent's process.
+    /// Identifies the agent's process.
     boot_id: u64,
-    /// What the agent last said of its queues on this stream.
+    /// The agent's latest queue report on this stream.
     queues: Option<QueueReport>,
-    /// The names of its hook sections.
+    /// The names of the agent's hook sections.
     hooks: Vec<String>,
     has_automatic_tests: bool,
-    /// Its last test of the controller addresses.
+    /// The agent's latest test of the controller addresses.
     probes: Arc<[AddressProbe]>,
-    /// Cancelled when a newer stream of the same agent takes its place.
+    /// Cancelled when a newer stream of the same agent replaces this one.
     replaced: CancellationToken,
     messages: mpsc::Sender<ControllerMessage>,
 }
 
 struct Progress {
     last: JobProgress,
-    /// Boot time of the last sign of life.
+    /// When the job last reported, by the boot clock.
     seen: Duration,
 }
 
@@ -55,13 +58,13 @@ struct State {
     next_number: u64,
     streams: BTreeMap<Name, Stream>,
     last_seen: BTreeMap<Name, UnixMillis>,
-    /// When a second machine last came with an agent's identity, by the boot clock.
+    /// When a second machine last connected with an agent's identity, by the boot clock.
     doubles: BTreeMap<Name, Duration>,
-    /// Of running jobs only; a job that is over is forgotten.
+    /// The progress of running jobs. Finished jobs are removed.
     progress: BTreeMap<JobId, Progress>,
     changes: u64,
     next_question: u64,
-    /// Who was asked what, and who waits for it.
+    /// Outstanding requests for queue reports, by number: the agent that was asked, and the channel for its reply.
     questions: BTreeMap<u64, (Name, oneshot::Sender<QueueReport>)>,
 }
 
@@ -73,7 +76,7 @@ pub struct Hub {
     pub(crate) followed: FollowedLists,
 }
 
-/// A registered stream; the agent counts as connected until it is dropped or replaced.
+/// A registered control stream. The agent counts as connected until this is dropped or replaced.
 pub struct Registration {
     hub: Arc<Hub>,
     agent: Name,
@@ -82,14 +85,14 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Returns when a newer stream of the same agent took this one's place.
+    /// Resolves when a newer stream of the same agent has replaced this one.
     pub async fn replaced(&self) {
         self.replaced.cancelled().await;
     }
 }
 
 impl Hub {
-    /// No agents yet.
+    /// Creates a hub without agents.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
@@ -100,7 +103,7 @@ impl Hub {
         })
     }
 
-    /// An agent's new stream; an older one of the same agent ends when its sender is dropped here.
+    /// Registers an agent's new stream. Any older stream of the agent ends, because its sender is dropped.
     #[must_use]
     pub fn register(
         self: &Arc<Self>,
@@ -134,12 +137,12 @@ impl Hub {
         }
     }
 
-    /// Whether another process than this one holds the agent's stream and is alive: a copy of its machine, or the machine that
-    /// this one is a copy of. Neither gets a job then.
+    /// Whether a live process with a different `boot_id` holds the agent's stream, which means that one machine is a
+    /// clone of the other. Neither then receives jobs.
     pub async fn is_double(&self, agent: &Name, boot_id: u64) -> bool {
         let is_other = |stream: &Stream| stream.boot_id != boot_id;
         let has_other = self.state.lock().streams.get(agent).is_some_and(is_other);
-        // The stream of a process that was killed may stay for a while, and answers nothing.
+        // The stream of a killed process may linger, but does not answer.
         let is_double = has_other && self.ask(agent).await.is_some();
         if is_double {
             let now = self.clock.boot();
@@ -148,7 +151,7 @@ impl Hub {
         is_double
     }
 
-    /// Sends to a connected agent; says whether it was taken.
+    /// Sends a message to a connected agent. Returns whether it was queued.
     pub fn send(&self, agent: &Name, body: controller_message::Body) -> bool {
         let state = self.state.lock();
         let message = ControllerMessage { body: Some(body) };
@@ -172,7 +175,7 @@ impl Hub {
         }
     }
 
-    /// Records which controller addresses a connected agent can reach. Keeps a bounded part, because it is outside input.
+    /// Records which controller addresses a connected agent can reach. The list is untrusted input, so it is truncated.
     pub fn set_probes(&self, agent: &Name, mut probes: Vec<AddressProbe>) {
         probes.truncate(ADDRESSES_MAX);
         for probe in &mut probes {
@@ -186,7 +189,7 @@ impl Hub {
         }
     }
 
-    /// An agent was heard of.
+    /// Records that an agent has been heard from.
     pub fn seen(&self, agent: &Name) {
         self.state
             .lock()
@@ -194,25 +197,31 @@ impl Hub {
             .insert(agent.clone(), self.clock.wall());
     }
 
-    /// A running job was heard of.
+    /// Records a progress report of a running job.
     pub fn progressed(&self, job: JobId, progress: JobProgress) {
-        let seen = self.clock.boot();
+        let seen_at = self.clock.boot();
         let mut state = self.state.lock();
-        state.progress.insert(job, Progress { last: progress, seen });
+        state.progress.insert(
+            job,
+            Progress {
+                last: progress,
+                seen: seen_at,
+            },
+        );
         state.changes += 1;
         let changes = state.changes;
         drop(state);
         self.changes.send_replace(changes);
     }
 
-    /// An agent said what waits there.
+    /// Records an agent's queue report, and passes it to the request that is waiting for it, if any.
     pub fn queues_told(&self, agent: &Name, report: QueueReport) {
         let mut state = self.state.lock();
         let is_asked = |asked: &(Name, oneshot::Sender<_>)| asked.0 == *agent;
         if state.questions.get(&report.question).is_some_and(is_asked)
             && let Some((_, answer)) = state.questions.remove(&report.question)
         {
-            // Whoever asked may have given up.
+            // The requester may have timed out.
             let _ = answer.send(report.clone());
         }
         if let Some(stream) = state.streams.get_mut(agent) {
@@ -221,7 +230,7 @@ impl Hub {
     }
 
     async fn ask(&self, agent: &Name) -> Option<QueueReport> {
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let question = {
             let mut state = self.state.lock();
             if state.questions.len() >= QUESTIONS_MAX {
@@ -229,12 +238,12 @@ impl Hub {
             }
             state.next_question += 1;
             let question = state.next_question;
-            state.questions.insert(question, (agent.clone(), answer));
+            state.questions.insert(question, (agent.clone(), sender));
             question
         };
-        let asked = self.send(agent, controller_message::Body::AskQueues(AskQueues { question }));
-        let report = if asked {
-            tokio::time::timeout(ANSWER_PATIENCE, answered).await.ok()
+        let is_sent = self.send(agent, controller_message::Body::AskQueues(AskQueues { question }));
+        let report = if is_sent {
+            tokio::time::timeout(ANSWER_PATIENCE, receiver).await.ok()
         } else {
             None
         };
@@ -242,13 +251,13 @@ impl Hub {
         report?.ok()
     }
 
-    /// A job is over.
+    /// Removes the progress of a finished job.
     pub fn forget(&self, job: JobId) {
         self.state.lock().progress.remove(&job);
     }
 
-    /// How long ago a running job was last heard of. One that was never heard of counts from now: a
-    /// new leader gives every job a full term.
+    /// The time since a running job last reported. For a job that has never reported, the time starts now, so that a
+    /// new leader gives every job a full lease period.
     pub fn silence(&self, job: JobId) -> Duration {
         let now = self.clock.boot();
         let mut state = self.state.lock();
@@ -269,7 +278,7 @@ impl Drop for Registration {
             .is_some_and(|stream| stream.number == self.number)
         {
             state.streams.remove(&self.agent);
-            // Questions to it get no answer any more.
+            // Fail the outstanding requests to this agent.
             state.questions.retain(|_, (asked, _)| *asked != self.agent);
         }
     }
@@ -365,7 +374,7 @@ impl Fleet for Hub {
     fn addresses_changed(&self, addresses: &[String]) {
         let agents: Vec<Name> = self.state.lock().streams.keys().cloned().collect();
         for agent in agents {
-            // One that is not reached hears of them when it connects again.
+            // An agent that misses this message receives the addresses when it reconnects.
             self.send(
                 &agent,
                 controller_message::Body::Addresses(ControllerAddresses {

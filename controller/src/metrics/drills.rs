@@ -5,45 +5,41 @@ use crate::recovery::drills::Standing;
 use holdfast_core::UnixMillis;
 use holdfast_net::drill_report::Verdict;
 
-pub(super) fn gauges(standings: &[Standing], now: UnixMillis) -> [Gauge; 5] {
+pub(super) fn gauges(statuses: &[Standing], now: UnixMillis) -> [Gauge; 5] {
     let gauge = |name, help, value: &dyn Fn(&Standing) -> Option<u64>| {
         let labelled =
-            |standing: &Standing| Some((vec![("plan", standing.plan.name.to_string())], value(standing)?));
+            |status: &Standing| Some((vec![("plan", status.plan.name.to_string())], value(status)?));
         Gauge {
             name,
             help,
-            values: standings.iter().filter_map(labelled).collect(),
+            values: statuses.iter().filter_map(labelled).collect(),
         }
     };
     [
         gauge(
             "drill_passed",
             "1 if the last drill of a plan succeeded and met its targets",
-            &|standing| {
-                Some(u64::from(
-                    standing.last.as_ref()?.report.verdict == Verdict::Passed,
-                ))
-            },
+            &|status| Some(u64::from(status.last.as_ref()?.report.verdict == Verdict::Passed)),
         ),
         gauge(
             "drill_overdue",
             "1 while the scheduled drill of a plan is overdue",
-            &|standing| standing.overdue_at.map(|_| u64::from(standing.is_overdue(now))),
+            &|status| status.overdue_at.map(|_| u64::from(status.is_overdue(now))),
         ),
         gauge(
             "drill_timestamp_seconds",
             "Start time of the last drill of a plan",
-            &|standing| Some(standing.last.as_ref()?.started_at / 1000),
+            &|status| Some(status.last.as_ref()?.started_at / 1000),
         ),
         gauge(
             "drill_rto_seconds",
             "Recovery time that the last drill of a plan measured",
-            &|standing| Some(standing.last.as_ref()?.report.rto.measured_ms?.div_ceil(1000)),
+            &|status| Some(status.last.as_ref()?.report.rto.measured_ms?.div_ceil(1000)),
         ),
         gauge(
             "drill_rpo_seconds",
             "Data loss that the last drill of a plan measured",
-            &|standing| Some(standing.last.as_ref()?.report.rpo.measured_ms?.div_ceil(1000)),
+            &|status| Some(status.last.as_ref()?.report.rpo.measured_ms?.div_ceil(1000)),
         ),
     ]
 }

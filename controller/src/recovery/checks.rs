@@ -1,4 +1,4 @@
-//! Checks every plan periodically, so that `status` reports one that could not run.
+//! Checks every recovery plan periodically, so that `status` can report a plan that could not run.
 
 use super::{notify::ChannelMap, readiness::Surroundings};
 use crate::{
@@ -31,7 +31,7 @@ pub struct PlanChecks {
 }
 
 impl PlanChecks {
-    /// The duty for these agents and notification channels.
+    /// Creates the duty for these agents and notification channels.
     #[must_use]
     pub fn new(fleet: Arc<dyn Fleet>, channels: Arc<BTreeMap<Name, ChannelConfig>>) -> Self {
         Self {
@@ -41,13 +41,13 @@ impl PlanChecks {
         }
     }
 
-    /// Also counts the streamed WAL in the controllers' tails.
+    /// Makes checks also count the streamed WAL in the stream tails.
     #[must_use]
     pub fn with_tails(self, tails: TailSpans) -> Self {
         Self { tails, ..self }
     }
 
-    /// What a check examines.
+    /// Returns the context in which a plan is checked.
     pub(crate) fn surroundings<'a>(&'a self, view: &'a CatalogView, now: UnixMillis) -> Surroundings<'a> {
         Surroundings {
             view,
@@ -70,11 +70,11 @@ impl Duty for PlanChecks {
         for record in view.recovery_plans()? {
             // `status` reports an invalid plan.
             let Ok(plan) = record.plan() else { continue };
-            let surroundings = self.surroundings(&view, leading.now());
-            if !is_due(&surroundings, &plan)? {
+            let context = self.surroundings(&view, leading.now());
+            if !is_due(&context, &plan)? {
                 continue;
             }
-            let run = surroundings.new_check(RunId::generate(), &plan)?;
+            let run = context.new_check(RunId::generate(), &plan)?;
             match leading
                 .propose(Command::Recovery(RecoveryChange::Start(Box::new(run))))
                 .await
@@ -92,24 +92,24 @@ impl Duty for PlanChecks {
     }
 }
 
-fn is_due(surroundings: &Surroundings<'_>, plan: &RecoveryPlan) -> Result<bool> {
+fn is_due(context: &Surroundings<'_>, plan: &RecoveryPlan) -> Result<bool> {
     // A real run changes the targets that a check examines.
-    let heads = surroundings.view.recovery_runs(&plan.name)?;
+    let heads = context.view.recovery_runs(&plan.name)?;
     if heads
         .iter()
         .any(|head| matches!(head.kind, RunKind::Real | RunKind::Check) && !head.state.is_over())
     {
         return Ok(false);
     }
-    let Some(check) = surroundings.last_check(plan)? else {
+    let Some(check) = context.last_check(plan)? else {
         return Ok(true);
     };
-    let age = surroundings.now.abs_diff(check.started_at);
+    let age = context.now.abs_diff(check.started_at);
     if check.state == RunState::Succeeded {
         return Ok(age >= READY_INTERVAL_MS);
     }
     // A step that had no agent or no backup has not been examined on its host yet.
-    let hid_steps = |finding: &Finding| finding.is_blocking && finding.reported_by.is_none();
+    let prevented_agent_check = |finding: &Finding| finding.is_blocking && finding.reported_by.is_none();
     Ok(age >= NOT_READY_INTERVAL_MS
-        || (check.findings.iter().any(hid_steps) && surroundings.catalog_problems(plan)?.is_empty()))
+        || (check.findings.iter().any(prevented_agent_check) && context.catalog_problems(plan)?.is_empty()))
 }

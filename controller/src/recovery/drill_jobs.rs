@@ -1,4 +1,4 @@
-//! Converts the restore steps of a drill into jobs that cannot name a target.
+//! Converts the restore steps of a drill into jobs that can only restore into scratch space.
 
 use crate::{
     catalog::{
@@ -13,7 +13,7 @@ use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
 use holdfast_recovery::{Operation, RecoveryPlan, Run, drill_directory};
 use serde_json::json;
 
-/// Selects the backups as a recovery would, from what the drill's store holds, and builds jobs that restore them into scratch
+/// Selects the backups in the drill's store as a real recovery would, and builds jobs that restore them into scratch
 /// space.
 pub(super) fn resolve(
     view: &impl Queries,
@@ -28,9 +28,9 @@ pub(super) fn resolve(
     let known_until = store
         .as_ref()
         .map_or(UnixMillis::MAX, |store| store.before.saturating_sub(1));
-    // A secondary store has no tails.
-    let none = TailSpans::default();
-    let tails = if store.is_some() { &none } else { tails };
+    // A secondary store has no stream tails.
+    let no_tails = TailSpans::default();
+    let tails = if store.is_some() { &no_tails } else { tails };
     let mut resolved = resolve_with_tails(view, tails, step, run.at, now, known_until)?;
     // Members of a lower level would store the job without its options, and their catalogs would differ.
     let has_options = level::in_force(view)? >= level::DRILL_OPTIONS;
@@ -72,7 +72,8 @@ pub(super) fn resolve(
     Ok(resolved)
 }
 
-/// The database that the real step loads from a dump, and its new name; `None` if it loads all.
+/// Returns, as JSON, the database that the real step loads from a dump and its new name; `None` if the step loads all
+/// databases.
 fn dump_options(plan: &RecoveryPlan, step: &str, source: &SourceRef) -> Option<String> {
     let task = plan.tasks().into_iter().find(|task| task.name == step)?;
     let Operation::Restore(real) = task.operation else {

@@ -1,5 +1,5 @@
-//! Advances the active runs on the leader. Everything except messages in transit is in the catalog, so a new leader simply
-//! continues.
+//! Advances the active recovery runs on the leader. All state except notifications in transit is in the catalog, so a
+//! new leader simply continues.
 
 use super::{
     launch,
@@ -33,7 +33,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Agents enforce the timeout of an action themselves, and their error is more specific.
 const ACTION_GRACE_MS: u64 = 15_000;
 
-/// Advances runs whenever the catalog changes, until `stop`. Unlike a duty, it never rests, because pauses add to the RTO.
+/// Advances runs whenever the catalog changes, until `stop` is cancelled. Unlike a duty, it does not pause between
+/// steps, because pauses add to the RTO.
 pub async fn advance_runs(
     catalog: Catalog,
     fleet: Arc<dyn Fleet>,
@@ -43,7 +44,7 @@ pub async fn advance_runs(
     advance_runs_with_tails(catalog, TailSpans::default(), fleet, channels, stop).await;
 }
 
-/// Like [`advance_runs`], but also counts the streamed WAL in the controllers' tails.
+/// Like [`advance_runs`], but also counts the streamed WAL in the stream tails.
 pub async fn advance_runs_with_tails(
     catalog: Catalog,
     tails: TailSpans,
@@ -85,7 +86,7 @@ pub async fn advance_runs_with_tails(
 /// The delivery of one attempt of a `notify` step.
 enum Delivery {
     Sending(JoinHandle<StepOutcome>),
-    /// Kept until the catalog has recorded it.
+    /// The outcome, kept until the catalog has recorded it.
     Done(StepOutcome),
 }
 
@@ -95,7 +96,7 @@ struct Engine {
     fleet: Arc<dyn Fleet>,
     channels: Arc<ChannelMap>,
     began: Instant,
-    /// By run, step and attempt.
+    /// Keyed by run, step index and attempt.
     deliveries: BTreeMap<(RunId, usize, u32), Delivery>,
 }
 
@@ -113,7 +114,8 @@ impl Engine {
         result
     }
 
-    /// Settles the finished steps and starts at most one. The resulting entry wakes the loop for the next.
+    /// Records the outcomes of finished steps and starts at most one new step. The resulting log entry wakes the loop
+    /// for the next step.
     async fn advance(&mut self, id: RunId) -> Result<()> {
         let (view, now) = (self.catalog.view(), self.catalog.now());
         let Some(stored) = view.recovery_run(id)? else {
@@ -149,7 +151,8 @@ impl Engine {
         self.propose(run, Vec::new(), &cancel).await
     }
 
-    /// Ends a step if it is over. Otherwise returns the jobs that a timeout or a stop request cancels.
+    /// Finishes a step if it has an outcome. Otherwise returns the jobs to cancel because of a timeout or a stop
+    /// request.
     fn observe(&mut self, run: &mut Run, index: usize, now: UnixMillis) -> Result<Vec<Job>> {
         let step = &run.steps[index];
         let outcome = match (step.state, &step.task.operation) {
@@ -159,9 +162,10 @@ impl Engine {
             _ => return Ok(Vec::new()),
         };
         let timeout = step.task.timeout_ms;
-        let is_late = now >= step.started_at.saturating_add(timeout);
-        let late = || is_late.then(|| StepOutcome::Failed(format!("timed out after {}", words(timeout))));
-        if let Some(outcome) = outcome.or_else(late) {
+        let has_timed_out = now >= step.started_at.saturating_add(timeout);
+        let timeout_outcome =
+            || has_timed_out.then(|| StepOutcome::Failed(format!("timed out after {}", words(timeout))));
+        if let Some(outcome) = outcome.or_else(timeout_outcome) {
             run.finish_step(index, outcome, now);
         }
         Ok(Vec::new())

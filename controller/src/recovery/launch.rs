@@ -1,4 +1,4 @@
-//! Turns a step into the jobs that agents execute.
+//! Turns a step of a recovery plan into the jobs that agents execute.
 
 use super::{drill_jobs, prediction};
 use crate::{
@@ -14,18 +14,18 @@ use crate::{
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 use holdfast_recovery::{Operation, Phase, Run, RunKind, StandbyStep, StepRun, StepState, Task};
 
-/// A job without an ID.
+/// A job to create, before it has an ID.
 pub(crate) struct Order {
     pub work: JobWork,
     pub source: SourceRef,
     pub agent: Name,
 }
 
-/// What a task would do now.
+/// The jobs that a task would create now.
 #[derive(Default)]
 pub(crate) struct Work {
     pub orders: Vec<Order>,
-    /// For a restore, one for each order.
+    /// The recovery points of a restore, one for each order.
     pub points: Vec<RecoveryPoint>,
     pub warnings: Vec<String>,
 }
@@ -182,7 +182,8 @@ pub(crate) fn work(
     })
 }
 
-/// The tasks that a check or a dry run examines, with their undo steps, and whether the plan needs each to succeed.
+/// The tasks that a check or a dry run examines, including undo steps. Each comes with a flag that says whether the
+/// plan requires it to succeed.
 pub(crate) fn examined(run: &Run) -> impl Iterator<Item = (&Task, bool)> {
     let is_included = |step: &&StepRun| {
         step.state != StepState::Skipped && !matches!(step.task.operation, Operation::Preflight { .. })
@@ -248,7 +249,8 @@ fn base_backup(
     point.ok_or_else(|| Error::Internal("a restore resolved to no snapshot".into()))
 }
 
-/// The jobs that the plan would give to an agent. Steps that cannot be resolved are already findings.
+/// The jobs that the plan would give to an agent. Steps that cannot be resolved are skipped, because they are already
+/// reported as findings.
 fn requirements(
     view: &CatalogView,
     tails: &TailSpans,
@@ -279,7 +281,8 @@ fn requirements(
     Ok(all)
 }
 
-/// Repeats a job of a restore unless it succeeded. The snapshot stays the same, so that a group remains consistent.
+/// Returns the order that repeats a restore job, unless the job succeeded. The snapshot is the same, so that a group
+/// remains consistent.
 fn repeated(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<Order>> {
     let Some(mut job) = view.job(id)? else {
         let text = format!("the record of job {id} has expired; abandon this run and start a new one");
@@ -299,7 +302,8 @@ fn repeated(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<Orde
     }))
 }
 
-/// The same attempt always gets the same ID. If the catalog is rolled back and starts it again, the agent refuses it.
+/// Derives a job ID that is always the same for the same attempt. If the catalog is rolled back and starts the attempt
+/// again, the agent refuses it.
 fn job_id(run: &Run, index: usize, number: usize) -> JobId {
     let mut hasher = blake3::Hasher::new();
     hasher.update(run.id.as_bytes());

@@ -24,7 +24,7 @@ pub(super) fn channels(all: &ChannelMap, step: &NotifyStep) -> (ChannelMap, Vec<
     (usable, problems)
 }
 
-/// The message. A new leader builds the same one, so that receivers can recognise a repetition.
+/// Builds the message. A new leader builds an identical one, so that receivers can recognise a duplicate.
 pub(super) fn message(cluster: String, run: &Run, step: &NotifyStep, started_at: u64) -> Message {
     let mut remedy = format!("holdfastctl plan show {}", run.id);
     if !run.plan.contacts.is_empty() {
@@ -44,7 +44,7 @@ pub(super) fn message(cluster: String, run: &Run, step: &NotifyStep, started_at:
     }
 }
 
-/// Makes one attempt on each channel.
+/// Makes one delivery attempt on each channel.
 pub(super) async fn send(channels: ChannelMap, mut problems: Vec<String>, message: Message) -> StepOutcome {
     let sends = channels
         .values()

@@ -9,7 +9,8 @@ use holdfast_core::{Name, SourceRef};
 use holdfast_recovery::{Finding, Operation, PromoteStep, RecoveryPlan, Run, RunKind};
 use std::collections::BTreeSet;
 
-/// An omission fails a check. It does not keep a real run from recovering the other members.
+/// Returns a finding for each omitted member. An omission fails a check, but does not prevent a real run from
+/// recovering the other members.
 pub(super) fn findings(view: &CatalogView, fleet: &dyn Fleet, run: &Run) -> Result<Vec<Finding>> {
     let plan = &run.plan;
     let (mut groups, mut included) = (
@@ -45,7 +46,8 @@ pub(super) fn findings(view: &CatalogView, fleet: &dyn Fleet, run: &Run) -> Resu
     Ok(findings)
 }
 
-/// The source whose standby a step promotes. Only `agent.toml` names it, so the plan's own hints apply while the agent is offline.
+/// The source whose standby a step promotes. Only `agent.toml` names it, so it is inferred from the plan while the
+/// agent is offline.
 pub(super) fn promoted(
     fleet: &dyn Fleet,
     plan: &RecoveryPlan,

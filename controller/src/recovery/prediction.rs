@@ -15,7 +15,8 @@ use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_policy::{Progress, words};
 use holdfast_recovery::{Finding, Operation, Run, RunKind, Task};
 
-/// The scheduled backups that are examined for the longest interval. They cover a week of hourly backups.
+/// Maximum number of scheduled backups that are examined to find the longest interval. It covers a week of hourly
+/// backups.
 const SCHEDULED_MAX: usize = 200;
 
 /// The findings for one job of a restore step.
@@ -108,8 +109,8 @@ enum Interval {
 }
 
 fn interval(view: &CatalogView, task: &Task, source: &SourceRef, now: UnixMillis) -> Result<Interval> {
-    let of_group = view.group_of(source)?.and_then(|group| group.spec.policy);
-    let mut names = Vec::from_iter(of_group);
+    let group_policy = view.group_of(source)?.and_then(|group| group.spec.policy);
+    let mut names = Vec::from_iter(group_policy);
     // A step that restores a group cannot use a member's own backups.
     if !matches!(&task.operation, Operation::Restore(step) if step.group.is_some()) {
         let files = view.source(source)?.and_then(|source| source.files);

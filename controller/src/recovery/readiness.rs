@@ -1,7 +1,7 @@
-//! Finds what would keep a plan from running, and prepares runs.
+//! Finds the problems that would prevent a recovery plan from running, and prepares runs.
 //!
-//! Agents, keys and backups are examined in the catalog whenever someone asks. Sections, programs and space are known only to
-//! agents, so the result of the newest check stands for them.
+//! Agents, keys and backups are looked up in the catalog on every request. Only agents know their configuration
+//! sections, programs and free space, so the result of the newest check is used for those.
 
 use super::{
     launch,
@@ -20,7 +20,7 @@ use holdfast_recovery::{
 };
 use std::collections::BTreeMap;
 
-/// What is examined.
+/// The cluster state against which a plan is checked.
 pub(crate) struct Surroundings<'a> {
     pub view: &'a CatalogView,
     pub tails: TailSpans,
@@ -33,15 +33,17 @@ pub(crate) struct Surroundings<'a> {
 pub(crate) struct Readiness {
     /// The reasons why it could not.
     pub problems: Vec<String>,
-    /// The newest completed check of its current document, unless a real run followed it.
+    /// The newest completed check of the plan's current document, unless a real run followed it.
     pub check: Option<Run>,
 }
 
 impl Surroundings<'_> {
-    /// Completes a new run with its findings. A check or a dry run only shows the plan's steps, and asks their agents.
+    /// Adds the findings to a new run. A check or a dry run does not execute the plan's steps; it gets a preflight step
+    /// for each of their agents instead.
     ///
     /// # Errors
-    /// `Refused` for a real run with a required step that cannot start. An offline agent may still connect in time.
+    /// `Refused` for a real run with a required step that cannot start. An offline agent is no error, because it may
+    /// still connect in time.
     pub fn prepare(&self, run: &mut Run) -> Result<()> {
         let findings = self.examine_steps(run)?;
         for finding in omissions::findings(self.view, self.fleet, run)? {
@@ -86,7 +88,7 @@ impl Surroundings<'_> {
         Ok(())
     }
 
-    /// The run of `plan check`.
+    /// Builds the run for `plan check`.
     pub fn new_check(&self, id: RunId, plan: &RecoveryPlan) -> Result<Run> {
         let mut run = Run::new(id, plan.clone(), RunKind::Check, None, plan.tasks());
         if let Some(finding) = repetition::finding(self.view, &run, true)? {
@@ -148,7 +150,7 @@ impl Surroundings<'_> {
         else {
             return Ok(None);
         };
-        // A real run changes the targets, so a check says nothing unless it started afterwards.
+        // A real run changes the targets, so a check is valid only if it started after that run.
         if let Some(real) = heads.iter().find(|head| head.kind == RunKind::Real) {
             let finished_at = self.view.recovery_run(real.id)?.map_or(0, |run| run.finished_at);
             if real.number > head.number || (head.started_at < finished_at && finished_at <= self.now) {
@@ -158,7 +160,8 @@ impl Surroundings<'_> {
         Ok(self.view.recovery_run(head.id)?.filter(|run| run.plan == *plan))
     }
 
-    /// Resolves every step. A run that only shows its steps keeps the selected snapshots.
+    /// Resolves every step and returns the findings. Unless the run is real, the selected snapshots are recorded in its
+    /// steps.
     fn examine_steps(&self, run: &mut Run) -> Result<Vec<Finding>> {
         let (mut findings, mut points) = (Vec::new(), BTreeMap::new());
         for (task, is_required) in launch::examined(run) {
@@ -220,7 +223,7 @@ impl Surroundings<'_> {
     }
 }
 
-/// The agents of a run's steps, and whether the plan cannot complete without each.
+/// The agents of a run's steps, each with a flag that says whether the plan requires it.
 fn agents(run: &Run) -> BTreeMap<Name, bool> {
     let mut all: BTreeMap<Name, bool> = BTreeMap::new();
     for (task, is_required) in launch::examined(run) {

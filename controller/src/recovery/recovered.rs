@@ -22,15 +22,15 @@ const DISMISSED: &str = "recovered data";
 /// The data of one source after a recovery.
 pub(crate) struct Recovered {
     pub step: String,
-    /// The agent that holds it now.
+    /// The agent that now holds the data.
     pub agent: Name,
-    /// `None` for the promotion of a standby whose source is unknown.
+    /// The source that was recovered; `None` for the promotion of a standby whose source is unknown.
     pub original: Option<SourceRef>,
     /// When the step finished.
     pub since: UnixMillis,
-    /// An existing source that includes it.
+    /// An existing source that includes the data.
     pub source: Option<SourceRef>,
-    /// Otherwise, the document of such a source, as JSON.
+    /// If there is no such source, a proposed document for one, as JSON.
     pub proposal: Option<String>,
     /// Whether `source` has a complete snapshot that started after the step.
     pub is_backed_up: bool,
@@ -38,7 +38,8 @@ pub(crate) struct Recovered {
     pub is_partial: bool,
 }
 
-/// What the newest finished run of a plan recovered. That run may have completed abandoned ones, whose steps then count too.
+/// Returns the data that the newest finished run of a plan recovered. That run may have completed abandoned runs, whose
+/// steps then count too.
 pub(crate) fn find(view: &CatalogView, fleet: &dyn Fleet, plan: &Name) -> Result<Vec<Recovered>> {
     let (mut found, mut sources) = (Vec::<Recovered>::new(), None::<Vec<Source>>);
     let heads = view.recovery_runs(plan)?.into_iter();
@@ -82,7 +83,7 @@ fn is_dismissed(run: &Run) -> bool {
     run.findings.iter().any(|finding| finding.subject == DISMISSED)
 }
 
-/// Where a step has put data.
+/// The targets to which a step has restored data.
 fn targets(fleet: &dyn Fleet, run: &Run, step: &StepRun) -> Vec<RestoreStep> {
     match &step.task.operation {
         _ if step.phase != Phase::Main || step.state != StepState::Succeeded => Vec::new(),
@@ -96,7 +97,8 @@ fn targets(fleet: &dyn Fleet, run: &Run, step: &StepRun) -> Vec<RestoreStep> {
     }
 }
 
-/// `None` if the agent was deleted, because its host is then no longer in use.
+/// Determines whether the data at one target is backed up. Returns `None` if the agent was deleted, because its host is
+/// then no longer in use.
 fn examine(
     view: &CatalogView,
     sources: &[Source],

@@ -1,4 +1,4 @@
-//! Keeps a second run of a plan from replacing the data of the application that the first run recovered.
+//! Prevents a second run of a plan from overwriting the application data that the first run recovered.
 
 use crate::{
     catalog::{CatalogView, recovery::RecoveryQueries as _},
@@ -14,7 +14,7 @@ pub(crate) fn finding(view: &CatalogView, run: &Run, is_allowed: bool) -> Result
         if head.kind != RunKind::Real {
             continue;
         }
-        // An unfinished run is refused by the catalog, with its own advice.
+        // While a run is unfinished, the catalog itself refuses a new one, with its own advice.
         if head.state == RunState::Undone || !head.state.is_over() {
             break;
         }

@@ -77,7 +77,7 @@ pub fn resolve_known(
     resolve_with_tails(view, &TailSpans::default(), step, target, now, known_until)
 }
 
-/// Like [`resolve_known`], but also counts the streamed WAL in the controllers' tails.
+/// Like [`resolve_known`], but also counts the streamed WAL in the stream tails.
 pub(crate) fn resolve_with_tails(
     view: &impl Queries,
     tails: &TailSpans,
@@ -87,7 +87,7 @@ pub(crate) fn resolve_with_tails(
     known_until: UnixMillis,
 ) -> Result<ResolvedRestore> {
     step.validate()
-        .map_err(|why| Error::refused(ErrorKind::Invalid, why))?;
+        .map_err(|reason| Error::refused(ErrorKind::Invalid, reason))?;
     let bounds = Bounds { target, known_until };
     let targets = step.targets();
     let mut resolved = ResolvedRestore::default();
@@ -108,7 +108,7 @@ pub(crate) fn resolve_with_tails(
         })?;
         let kind = Kind::of(&source)?;
         kind.check(settings)
-            .map_err(|why| Error::refused(ErrorKind::Invalid, format!("restore of {name}: {why}")))?;
+            .map_err(|reason| Error::refused(ErrorKind::Invalid, format!("restore of {name}: {reason}")))?;
         let replay = settings.replay.unwrap_or(match group {
             Some(_) => Replay::Snapshot,
             None => Replay::Latest,
@@ -201,7 +201,7 @@ pub fn measure(view: &impl Queries, point: &RecoveryPoint, job: &Job) -> Result<
     measure_with_tails(view, &TailSpans::default(), point, job)
 }
 
-/// Like [`measure`], but also counts the streamed WAL in the controllers' tails.
+/// Like [`measure`], but also counts the streamed WAL in the stream tails.
 pub(crate) fn measure_with_tails(
     view: &impl Queries,
     tails: &TailSpans,
@@ -242,8 +242,8 @@ pub fn is_unmeasured(job: &Job) -> bool {
     matches!(job.work, JobWork::RestoreCluster(_)) && report.is_none_or(|report| report.replayed.is_none())
 }
 
-/// Prepares the repetition of a failed job. A Kubernetes restore that failed partially had found no existing object,
-/// so those that exist now are its own.
+/// Prepares a failed job for a retry. A Kubernetes restore that failed partially had found no existing objects, so it
+/// created all that exist now.
 pub fn continue_partial(job: &mut Job) {
     let is_partial = job
         .outcome
@@ -323,7 +323,8 @@ fn group_snapshots(
     Ok(snapshots)
 }
 
-/// A pre-hook may export the data before the snapshot's session opens, so the start of the job counts.
+/// When the backup of a snapshot started. A pre-hook may export the data before the snapshot's session opens, so the
+/// start of the job counts.
 fn started_at(view: &impl Queries, snapshot: &Snapshot) -> Result<UnixMillis> {
     let job = view.job(snapshot.job)?.filter(|job| job.started_at > 0);
     Ok(job.map_or(snapshot.started_at, |job| job.started_at.min(snapshot.started_at)))

@@ -1,4 +1,5 @@
-//! What the order of a plan's steps means for its check. An agent sees only its own steps, and only the present state of its host.
+//! Plan checks that depend on the order of steps. Agents cannot make them, because an agent sees only its own steps and
+//! the present state of its host.
 
 use holdfast_core::Name;
 use holdfast_recovery::{Finding, Operation, Run, StepState, Task};
@@ -26,7 +27,7 @@ pub(super) fn may_be_prepared(run: &Run, task: &Task, agent: &Name) -> bool {
         })
 }
 
-/// The restores that run at the same time as another one in the same directory tree.
+/// Returns a finding for each restore that runs at the same time as another one in the same directory tree.
 pub(super) fn concurrent_overlaps(run: &Run) -> Vec<Finding> {
     let restores: Vec<_> = included(run)
         .filter_map(|task| match &task.operation {
@@ -36,11 +37,13 @@ pub(super) fn concurrent_overlaps(run: &Run) -> Vec<Finding> {
         .collect();
     let mut findings = Vec::new();
     for (index, (task, targets)) in restores.iter().enumerate() {
-        let other = restores[..index].iter().find(|(other, theirs)| {
+        let other = restores[..index].iter().find(|(other, other_targets)| {
             other.stage == task.stage
-                && targets
-                    .iter()
-                    .any(|own| theirs.iter().any(|their| own.overlaps(their)))
+                && targets.iter().any(|target| {
+                    other_targets
+                        .iter()
+                        .any(|other_target| target.overlaps(other_target))
+                })
         });
         findings.extend(other.map(|(other, _)| {
             Finding::new(

@@ -42,7 +42,7 @@ fn in_plan_terms(text: &str) -> String {
     (PLAN_KEYS.iter()).fold(text.to_owned(), |text, (option, key)| text.replace(option, key))
 }
 
-/// Ends a step whose jobs are all over.
+/// Finishes a step whose jobs have all ended.
 pub(super) fn finish(
     view: &CatalogView,
     tails: &TailSpans,
@@ -59,19 +59,19 @@ pub(super) fn finish(
     Ok(())
 }
 
-/// `None` if every job succeeded. A partial restore is a failure.
+/// The outcome of a step that did not succeed; `None` if every job succeeded. A partial restore is a failure.
 fn unsuccessful(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcome> {
-    let bad = || jobs.iter().filter(|job| job.state != JobState::Succeeded);
+    let failed_jobs = || jobs.iter().filter(|job| job.state != JobState::Succeeded);
     let is_lost =
         |job: &&Job| job.started_at != 0 && matches!(job.state, JobState::Interrupted | JobState::Cancelled);
-    let job = bad().find(is_lost).or_else(|| bad().next())?;
+    let job = failed_jobs().find(is_lost).or_else(|| failed_jobs().next())?;
     let (agent, timeout) = (&job.agent, words(step.task.timeout_ms));
     let error = job.outcome.as_ref().map_or("", |outcome| outcome.error.as_str());
     let error = match step.task.operation {
         Operation::Restore(_) => in_plan_terms(error),
         _ => error.to_owned(),
     };
-    let why = match (job.state, &run.stop) {
+    let reason = match (job.state, &run.stop) {
         (JobState::Cancelled, _) if step.timed_out && job.started_at == 0 => {
             format!("agent {agent} did not accept the job within {timeout}; check that it is connected")
         }
@@ -84,17 +84,18 @@ fn unsuccessful(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcome> 
     };
     let was_cancelled = job.state == JobState::Cancelled && run.stop.is_none();
     Some(if jobs.iter().all(|job| job.started_at == 0) {
-        StepOutcome::NotStarted(why)
+        StepOutcome::NotStarted(reason)
     } else if job.state == JobState::Interrupted
         || (job.state == JobState::Cancelled && !(was_cancelled && step.task.operation.is_repeatable()))
     {
-        StepOutcome::Interrupted(why)
+        StepOutcome::Interrupted(reason)
     } else {
-        StepOutcome::Failed(why)
+        StepOutcome::Failed(reason)
     })
 }
 
-/// Keeps what the agents noted about their restores, such as WAL that could not be replayed or owners that do not exist.
+/// Records the agents' notes about their restores as findings, such as WAL that could not be replayed or owners that do
+/// not exist.
 fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
     for job in jobs {
         let task = &run.steps[index].task;

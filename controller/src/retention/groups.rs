@@ -1,4 +1,5 @@
-//! The retention plan of a group. The rules select runs, and a run expires only if all its snapshots may.
+//! Decides which runs of a group to retain. The rules select whole runs, and a run expires only if all its snapshots
+//! may expire.
 
 use super::{RetentionPlan, retention_releasing};
 use crate::{
@@ -16,16 +17,16 @@ use holdfast_core::{SnapshotId, SourceRef, UnixMillis, limits};
 use holdfast_policy::{Taken, plan};
 use std::collections::{BTreeMap, HashSet};
 
-/// Most runs that one entry expires, so that their snapshots fit into a batch.
+/// Maximum number of runs that one log entry expires, so that their snapshots fit into a batch.
 const RUNS_PER_ENTRY: usize = GC_BATCH / 32;
 
-/// What retention does with the runs of a group.
+/// The retention decision for the runs of a group.
 #[derive(Debug, Clone, Default)]
 pub struct GroupRetention {
     /// The finished runs that have snapshots, newest first, each with the reasons to retain it. A run without reasons
     /// expires.
     pub runs: Vec<(GroupRunRef, Vec<String>)>,
-    /// The last change to any setting that the plan depends on.
+    /// The last change to any setting that the decision depends on.
     pub changed_at: UnixMillis,
     settings: (UnixMillis, UnixMillis),
     histories: Vec<(SourceRef, [u8; 32])>,
@@ -35,8 +36,8 @@ impl GroupRetention {
     /// The change that expires the next batch of runs.
     #[must_use]
     pub fn expiry(&self) -> Option<GroupChange> {
-        let going = self.runs.iter().filter(|(_, reasons)| reasons.is_empty());
-        let runs: Vec<GroupRunRef> = going.take(RUNS_PER_ENTRY).map(|(id, _)| id.clone()).collect();
+        let expired = self.runs.iter().filter(|(_, reasons)| reasons.is_empty());
+        let runs: Vec<GroupRunRef> = expired.take(RUNS_PER_ENTRY).map(|(id, _)| id.clone()).collect();
         Some(GroupChange::Expire {
             name: runs.first()?.group.clone(),
             runs,
@@ -47,10 +48,10 @@ impl GroupRetention {
     }
 }
 
-/// Makes the plan of one group.
+/// Computes the retention decision for one group.
 ///
 /// # Errors
-/// When the catalog cannot be read.
+/// If the catalog cannot be read.
 pub fn group_retention(
     view: &impl Queries,
     policies: &Policies,
@@ -67,7 +68,7 @@ pub fn group_retention(
     let retain_all = |reason: &str| GroupRetention {
         runs: runs
             .iter()
-            .map(|found| (found.run.id(), vec![reason.to_owned()]))
+            .map(|inspected_run| (inspected_run.run.id(), vec![reason.to_owned()]))
             .collect(),
         ..GroupRetention::default()
     };
@@ -82,20 +83,21 @@ pub fn group_retention(
         return Ok(retain_all("the policy keeps everything"));
     };
     let mut by_source: BTreeMap<&SourceRef, Vec<Snapshot>> = BTreeMap::new();
-    for snapshot in runs.iter().flat_map(|found| &found.snapshots) {
+    for snapshot in runs.iter().flat_map(|inspected_run| &inspected_run.snapshots) {
         by_source
             .entry(&snapshot.source)
             .or_default()
             .push(snapshot.clone());
     }
     let lacking = lacking_files(view, &by_source)?;
-    let takes_all = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
-    let is_ruled =
-        |found: &InspectedRun| !found.run.is_expired && (takes_all || found.run.requested_by.is_none());
+    let includes_manual = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
+    let is_subject_to_rules = |inspected_run: &InspectedRun| {
+        !inspected_run.run.is_expired && (includes_manual || inspected_run.run.requested_by.is_none())
+    };
     let series: Vec<Taken> = runs
         .iter()
-        .filter(|found| is_ruled(found))
-        .map(|found| taken(found, &lacking))
+        .filter(|inspected_run| is_subject_to_rules(inspected_run))
+        .map(|inspected_run| taken(inspected_run, &lacking))
         .collect();
     let mut selected = plan(&series, &rules, policy.timetable.zone()).into_iter();
     let mut result = GroupRetention {
@@ -105,62 +107,70 @@ pub fn group_retention(
         histories: Vec::new(),
     };
     let mut released = HashSet::new();
-    let restorable = runs.iter().find(|found| found.condition.is_restorable());
-    let restorable = restorable.map(|found| found.run.id());
-    for found in &runs {
-        let mut reasons: Vec<String> = if is_ruled(found) {
+    let restorable = runs
+        .iter()
+        .find(|inspected_run| inspected_run.condition.is_restorable());
+    let restorable = restorable.map(|inspected_run| inspected_run.run.id());
+    for inspected_run in &runs {
+        let mut reasons: Vec<String> = if is_subject_to_rules(inspected_run) {
             let reasons = selected.next().unwrap_or_default();
             reasons
                 .into_iter()
                 .map(|reason| reason.as_str().to_owned())
                 .collect()
-        } else if found.run.is_expired {
+        } else if inspected_run.run.is_expired {
             vec!["undeleted".into()]
         } else {
             vec!["manual backup".into()]
         };
         // The rules skip a run that lacks files, although `restore` may select it.
-        if reasons.is_empty() && restorable == Some(found.run.id()) {
+        if reasons.is_empty() && restorable == Some(inspected_run.run.id()) {
             reasons.push("newest".into());
         }
         if reasons.is_empty() {
-            released.extend(found.snapshots.iter().map(|snapshot| snapshot.id));
+            released.extend(inspected_run.snapshots.iter().map(|snapshot| snapshot.id));
         }
-        result.runs.push((found.run.id(), reasons));
+        result.runs.push((inspected_run.run.id(), reasons));
     }
-    // Whatever protects one snapshot, such as a hold or a recovery window, retains its whole run.
+    // Anything that protects one snapshot, such as a hold or a recovery window, retains its whole run.
     for (source, snapshots) in by_source {
         if !snapshots.iter().any(|snapshot| released.contains(&snapshot.id)) {
             continue;
         }
-        let own = view.source_plan(source)?;
-        let Some(own_policy) = own.as_ref().map_or(Some(policy), |own| policies.get(&own.policy)) else {
+        let source_plan = view.source_plan(source)?;
+        let Some(source_policy) = source_plan
+            .as_ref()
+            .map_or(Some(policy), |source_plan| policies.get(&source_plan.policy))
+        else {
             return Ok(retain_all(&format!("the policy of {source} is invalid")));
         };
         result.changed_at = result
             .changed_at
-            .max(own.map_or(0, |own| own.assigned_at))
-            .max(own_policy.record.changed_at);
-        let of_source = retention_releasing(view, source, own_policy, now, &released)?;
-        for (found, (_, reasons)) in runs.iter().zip(&mut result.runs) {
-            let snapshot = found.snapshots.iter().find(|snapshot| snapshot.source == *source);
+            .max(source_plan.map_or(0, |source_plan| source_plan.assigned_at))
+            .max(source_policy.record.changed_at);
+        let source_decision = retention_releasing(view, source, source_policy, now, &released)?;
+        for (inspected_run, (_, reasons)) in runs.iter().zip(&mut result.runs) {
+            let snapshot = inspected_run
+                .snapshots
+                .iter()
+                .find(|snapshot| snapshot.source == *source);
             if let Some(snapshot) = snapshot.filter(|snapshot| released.contains(&snapshot.id)) {
-                let needs = needs(&of_source, snapshot.id);
-                reasons.extend(needs.iter().map(|reason| format!("{source}: {reason}")));
+                let extra_reasons = needs(&source_decision, snapshot.id);
+                reasons.extend(extra_reasons.iter().map(|reason| format!("{source}: {reason}")));
             }
         }
-        result.histories.push((source.clone(), of_source.history));
+        result.histories.push((source.clone(), source_decision.history));
     }
     Ok(result)
 }
 
-/// Why a source needs a snapshot that the group's rules do not.
+/// The reasons why a source needs a snapshot that the group's rules do not retain.
 fn needs(plan: &RetentionPlan, id: SnapshotId) -> Vec<String> {
     let Some(at) = plan.fates.iter().position(|fate| fate.snapshot.id == id) else {
         return vec!["its snapshots changed".into()];
     };
     let mut reasons = plan.fates[at].stays.clone();
-    // A former member has no snapshots in newer runs.
+    // Keep a source's newest complete snapshot: a former member has no snapshots in newer runs.
     if plan.fates[..at].iter().all(|newer| newer.snapshot.partial) {
         reasons.push("newest".into());
     }
@@ -184,10 +194,13 @@ fn lacking_files(
     Ok(lacking)
 }
 
-/// A run as the rules see it. Only a complete good run takes the place of an older one.
-fn taken(found: &InspectedRun, lacking: &HashSet<SnapshotId>) -> Taken {
-    let at = found.run.started_at;
-    let first = found.snapshots.first().filter(|first| first.finished_counted > 0);
+/// Converts a run to the input of the retention rules. Only a complete, good run can replace an older one.
+fn taken(inspected: &InspectedRun, lacking: &HashSet<SnapshotId>) -> Taken {
+    let at = inspected.run.started_at;
+    let first = inspected
+        .snapshots
+        .first()
+        .filter(|first| first.finished_counted > 0);
     Taken {
         at,
         counted: first.map(|first| {
@@ -195,8 +208,8 @@ fn taken(found: &InspectedRun, lacking: &HashSet<SnapshotId>) -> Taken {
                 .finished_counted
                 .saturating_sub(first.finished_at.saturating_sub(at))
         }),
-        is_whole: found.condition.is_restorable()
-            && found
+        is_whole: inspected.condition.is_restorable()
+            && inspected
                 .snapshots
                 .iter()
                 .all(|snapshot| !lacking.contains(&snapshot.id)),

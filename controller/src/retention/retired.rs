@@ -12,7 +12,8 @@ const HOUR_MS: u64 = 3600 * 1000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 const YEAR_MS: u64 = 366 * DAY_MS;
 
-/// For how many milliseconds the snapshots of a host stay if nobody names a date; none where no rule deletes any of them.
+/// Returns the default retention period, in milliseconds, for the snapshots of a deleted host. It applies when no date
+/// is specified. Returns `None` if no rule deletes any of them.
 ///
 /// # Errors
 /// When the catalog cannot be read.
@@ -31,7 +32,7 @@ pub fn kept_for(view: &CatalogView, agent: &Name) -> Result<Option<u64>> {
     }
 }
 
-/// When what its policy took of a source goes, because its host was deleted.
+/// Returns when the scheduled snapshots of a source expire because its host was deleted.
 ///
 /// # Errors
 /// When the catalog cannot be read.
@@ -42,7 +43,7 @@ pub fn kept_until(view: &CatalogView, policies: &Policies, source: &SourceRef) -
     Ok(rules(view, policies, source)?.map(|_| retirement.until))
 }
 
-/// The day of a time, in UTC.
+/// Formats a time as a date in UTC.
 #[must_use]
 pub fn day(at: UnixMillis) -> String {
     let time = i64::try_from(at)
@@ -56,7 +57,7 @@ fn rules(view: &CatalogView, policies: &Policies, source: &SourceRef) -> Result<
     Ok(plan.and_then(|plan| policies.get(&plan.policy)?.policy.rules().ok()?))
 }
 
-/// How far back rules keep anything; a year at least.
+/// The longest period that the rules cover, in milliseconds; at least a year.
 fn reach(rules: &Rules) -> u64 {
     let periods = [
         (rules.hourly, HOUR_MS),

@@ -1,6 +1,7 @@
-//! Retention for journals that hold only streams: which snapshots the recovery window needs, and which range entries expire.
+//! Retention for journals that hold only streams: which snapshots the recovery window needs, and which range entries
+//! expire.
 //!
-//! Entries expire only from the oldest on, so one position in the catalog tells readers what is gone.
+//! Entries expire strictly oldest first, so a single position in the catalog tells readers how much has been deleted.
 
 use super::{Fate, wal::WalPlan, why_nothing_goes};
 use crate::{
@@ -21,7 +22,7 @@ const GRACE_MS: u64 = limits::UNDO_PERIOD.as_secs() * 1000;
 /// A snapshot without a position may come from a replica that was this far behind.
 const REPLICA_LAG_MS: u64 = 3600 * 1000;
 
-/// The next range entries of a source that can be deleted; none while all must stay.
+/// Returns the next batch of a source's range entries to delete; `None` while all must be retained.
 ///
 /// # Errors
 /// When the catalog cannot be read.
@@ -38,16 +39,16 @@ pub fn expired_ranges(
     let Some(needed) = needed(view, source, policy, now)? else {
         return Ok(None);
     };
-    let (mut files, mut has_rest) = (Vec::new(), false);
+    let (mut files, mut has_remaining) = (Vec::new(), false);
     view.each_range(source, None, |range, file| {
-        has_rest = files.len() == GC_BATCH || needed.includes(&range, file.at);
-        if !has_rest {
+        has_remaining = files.len() == GC_BATCH || needed.includes(&range, file.at);
+        if !has_remaining {
             files.push(file.name);
         }
-        !has_rest
+        !has_remaining
     })?;
     // The follower resumes from the newest entry.
-    if !has_rest && needed != Needed::NOTHING && source.is_followed() {
+    if !has_remaining && needed != Needed::NOTHING && source.is_followed() {
         files.pop();
     }
     Ok((!files.is_empty()).then(|| WalPlan {
@@ -57,29 +58,29 @@ pub fn expired_ranges(
     }))
 }
 
-/// Retains the snapshots from which every time of the window is reached, where no other rule does.
+/// Retains the base snapshots needed to restore to any time in the window, unless another rule already retains them.
 pub(super) fn keep_bases(
     view: &impl Queries,
     source: &Source,
     newest_first: &mut [Fate],
     window: u64,
 ) -> Result<()> {
-    // As a rule the journal need not be read.
-    if newest_first.iter().all(|fate| !fate.stays.is_empty()) {
+    // Fast path: usually the journal need not be read.
+    if newest_first.iter().all(|decision| !decision.stays.is_empty()) {
         return Ok(());
     }
-    let snapshots = newest_first.iter().map(|fate| &fate.snapshot);
+    let snapshots = newest_first.iter().map(|decision| &decision.snapshot);
     let bases = window_bases(snapshots, &view.spans(source)?, window);
     let bases: Vec<SnapshotId> = bases.iter().map(|base| base.id).collect();
-    for fate in newest_first {
-        if fate.stays.is_empty() && bases.contains(&fate.snapshot.id) {
-            fate.stays.push("base backup for the recovery window".into());
+    for decision in newest_first {
+        if decision.stays.is_empty() && bases.contains(&decision.snapshot.id) {
+            decision.stays.push("base backup for the recovery window".into());
         }
     }
     Ok(())
 }
 
-/// `None` while nothing may be deleted.
+/// Determines which range entries must be retained. Returns `None` while nothing may be deleted.
 fn needed(
     view: &impl Queries,
     source: &Source,
@@ -130,7 +131,7 @@ fn needed(
     Ok(Some(Needed::of(&snapshots, &spans, window, newest)))
 }
 
-/// Range entries are needed from a position on, and from a time on.
+/// Retention limits: a range entry is needed if it reaches either `position` or `time`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Needed {
     position: Option<StreamPosition>,
@@ -143,8 +144,8 @@ impl Needed {
         time: UnixMillis::MAX,
     };
 
-    /// `newest_first` includes deleted snapshots, which keep their ranges while they can be undeleted. Without a window,
-    /// every snapshot does.
+    /// `newest_first` includes deleted snapshots, which keep their ranges while they can be undeleted. Without a
+    /// window, every snapshot keeps its ranges.
     fn of(newest_first: &[Snapshot], spans: &[Span], window: Option<u64>, newest: UnixMillis) -> Self {
         let mut time = newest.saturating_sub(window.unwrap_or(0).saturating_add(GRACE_MS));
         let bases = window.map(|window| window_bases(newest_first.iter(), spans, window));
@@ -158,10 +159,10 @@ impl Needed {
             .filter_map(|snapshot| snapshot.position)
             .filter(|position| spans.iter().any(|span| span.contains(*position)));
         // The catalog lacks the position of an imported snapshot, but a restore finds it in the snapshot itself.
-        let mut good = newest_first.iter().filter(|snapshot| is_good(snapshot));
+        let mut usable = newest_first.iter().filter(|snapshot| is_good(snapshot));
         let first_in_window = window
-            .zip(good.clone().next())
-            .and_then(|(window, latest)| good.find(|snapshot| age(snapshot, latest) >= window));
+            .zip(usable.clone().next())
+            .and_then(|(window, latest)| usable.find(|snapshot| age(snapshot, latest) >= window));
         let first_in_window = first_in_window.map_or(0, |snapshot| snapshot.sequence);
         for snapshot in newest_first {
             if snapshot.position.is_none() && snapshot.sequence >= first_in_window {
@@ -174,7 +175,8 @@ impl Needed {
         }
     }
 
-    /// `stored_at` is the controller's own time of the entry, which an agent's clock cannot move.
+    /// Whether an entry is needed. `stored_at` is the controller's timestamp of the entry, which an agent's clock
+    /// cannot affect.
     fn includes(&self, range: &StreamRange, stored_at: UnixMillis) -> bool {
         range.last_time.max(stored_at) >= self.time
             || self
@@ -183,24 +185,24 @@ impl Needed {
     }
 }
 
-/// For each span that reaches into the window: its newest snapshot from before the window or else its first, and the one
-/// that will replace that as the base.
+/// Selects the base snapshots of each span that reaches into the window. The base is the span's newest snapshot from
+/// before the window, or else its first snapshot. The snapshot that will become the next base is selected too.
 fn window_bases<'s>(
     newest_first: impl Iterator<Item = &'s Snapshot>,
     spans: &[Span],
     window: u64,
 ) -> Vec<&'s Snapshot> {
-    let good: Vec<&Snapshot> = newest_first.filter(|snapshot| is_good(snapshot)).collect();
-    let Some(newest) = good.first().copied() else {
+    let usable: Vec<&Snapshot> = newest_first.filter(|snapshot| is_good(snapshot)).collect();
+    let Some(newest) = usable.first().copied() else {
         return Vec::new();
     };
     let is_old = |snapshot: &Snapshot| age(snapshot, newest) >= window;
-    // These positions are only in the tail so far, so their spans are not known.
+    // Positions after `sealed` exist only in the stream tail so far, so their spans are not known.
     let sealed = spans.last().map(|span| span.range.end_position());
-    let mut kept = good.clone();
+    let mut kept = usable.clone();
     kept.retain(|snapshot| snapshot.position > sealed && !is_old(snapshot));
     for span in spans.iter().rev() {
-        let mut bases = good.clone();
+        let mut bases = usable.clone();
         bases.retain(|snapshot| snapshot.position.is_some_and(|position| span.contains(position)));
         let Some(base) = bases.iter().find(|base| is_old(base)).or(bases.last()).copied() else {
             continue;
@@ -220,7 +222,7 @@ fn is_good(snapshot: &Snapshot) -> bool {
     snapshot.state == SnapshotState::Visible && !snapshot.partial
 }
 
-/// The time between two snapshots, by both clocks.
+/// The time between two snapshots, by the date and by counted time, whichever is less.
 fn age(older: &Snapshot, newer: &Snapshot) -> u64 {
     let finished = |snapshot: &Snapshot| Now {
         date: snapshot.finished_at,

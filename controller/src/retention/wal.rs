@@ -1,4 +1,4 @@
-//! Which archived WAL a source's policy does not want any more.
+//! Retention of archived PostgreSQL WAL: which files have expired, and which base backups the recovery window needs.
 
 mod ranges;
 
@@ -17,26 +17,28 @@ use holdfast_core::{SourceRef, limits};
 use holdfast_postgres::Generation;
 use std::{cmp::Ordering, collections::BTreeMap};
 
-/// What came within this time stays, whatever the snapshots say: a backup may run that needs it.
+/// WAL received within this time is always retained, because a running backup may need it.
 const RECENT_MS: u64 = 2 * 24 * 3600 * 1000;
-/// How much longer than the policy says WAL stays: a restore reads it last, and may have begun at the oldest moment.
+/// WAL is retained this much longer than the policy specifies. A restore reads WAL last, and may target the oldest time
+/// in the window.
 const RESTORE_MS: u64 = 2 * 24 * 3600 * 1000;
-/// How long a timeline may be silent, beyond the window, and still be production's. Longer than a quiet weekend.
+/// How long, beyond the window, a timeline may receive no WAL and still count as the production timeline. Longer than a
+/// quiet weekend.
 const SILENT_MS: u64 = 3 * 24 * 3600 * 1000;
-/// Where the position begins in a segment's name, behind the timeline: positions go on from one timeline to the next.
+/// Offset of the position in a segment name, after the timeline ID. Positions continue from one timeline to the next.
 const POSITION_AT: usize = 8;
 
-/// Files of WAL that can go: as many as one entry takes.
+/// A batch of journal files to delete, small enough for one Raft log entry.
 pub struct WalPlan {
-    /// The journal that has them.
+    /// The generation of the journal that contains the files.
     pub generation: Generation,
-    /// Their names.
+    /// The file names.
     pub files: Vec<String>,
-    /// The state that it was made from; see `Queries::history_hash`.
+    /// Hash of the catalog state that the batch is based on; see `Queries::history_hash`.
     pub history: [u8; 32],
 }
 
-/// Makes the plan; none while everything has to stay.
+/// Returns the next batch of WAL files to delete; `None` while all must be retained.
 ///
 /// # Errors
 /// When the catalog cannot be read.
@@ -49,7 +51,7 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
     let mut snapshots: Vec<Snapshot> = Vec::new();
     let mut after = None;
     loop {
-        // Deleted ones too: they may be brought back, and their moments with them.
+        // Include deleted snapshots: they may be undeleted, and their recovery points must then still work.
         let page = view.snapshots_of(name, after.as_deref(), limits::LIST_PAGE)?;
         snapshots.extend(page.items);
         after = page.next;
@@ -85,7 +87,7 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
     snapshots.retain(|snapshot| Generation::of_snapshot(snapshot.sequence) == generation);
     let timelines = archived_timelines(view, source, is_recent)?;
     let needed = Needed::of(&snapshots, window.unwrap_or(u64::MAX), &timelines);
-    // The WAL of a deleted host follows its last snapshot.
+    // The WAL of a deleted host expires after its last snapshot.
     let has_expired = snapshots.is_empty() && view.retirement(name)?.is_some_and(|kept| kept.is_over(now));
     if needed.is_none() && !has_expired {
         return Ok(None);
@@ -121,30 +123,31 @@ fn is_needed(closed: Generation, newest_first: &[Snapshot], window: u64) -> bool
     !is_covered && newest_first.iter().any(|snapshot| generation(snapshot) == closed)
 }
 
-/// Keeps the snapshots that recovery to every moment of the window begins with, where no other rule does: in each journal one from before
-/// the window or else the first, and the one that will follow it there.
+/// Retains the base backups needed to recover to any time in the window, unless another rule already retains them. In
+/// each journal, the base is the newest backup from before the window, or else the first backup. The backup that will
+/// become the next base is retained too.
 pub(super) fn keep_bases(newest_first: &mut [Fate], window: u64) {
-    let mut good: Vec<&mut Fate> = newest_first
+    let mut usable: Vec<&mut Fate> = newest_first
         .iter_mut()
-        .filter(|fate| is_good(&fate.snapshot))
+        .filter(|decision| is_good(&decision.snapshot))
         .collect();
-    let Some(newest) = good.first().map(|fate| fate.snapshot.clone()) else {
+    let Some(newest) = usable.first().map(|decision| decision.snapshot.clone()) else {
         return;
     };
-    let is_old = |fate: &Fate| age(&fate.snapshot, &newest) >= window;
-    let generation = |fate: &Fate| Generation::of_snapshot(fate.snapshot.sequence);
-    for journal in good.chunk_by_mut(|a, b| generation(a) == generation(b)) {
+    let is_old = |decision: &Fate| age(&decision.snapshot, &newest) >= window;
+    let generation = |decision: &Fate| Generation::of_snapshot(decision.snapshot.sequence);
+    for journal in usable.chunk_by_mut(|a, b| generation(a) == generation(b)) {
         let base = journal
             .iter()
-            .position(|fate| is_old(fate))
+            .position(|decision| is_old(decision))
             .unwrap_or(journal.len() - 1);
         let next = journal[..base]
             .iter()
-            .rposition(|fate| age(&journal[base].snapshot, &fate.snapshot) >= window);
-        // WAL stays from the newest old one on, whichever rule keeps that.
-        if journal[base..].iter().all(|fate| fate.stays.is_empty()) {
-            for at in [Some(base), next].into_iter().flatten() {
-                journal[at]
+            .rposition(|decision| age(&journal[base].snapshot, &decision.snapshot) >= window);
+        // WAL is retained from the newest backup before the window onwards, whichever rule retains that backup.
+        if journal[base..].iter().all(|decision| decision.stays.is_empty()) {
+            for index in [Some(base), next].into_iter().flatten() {
+                journal[index]
                     .stays
                     .push("base backup for the recovery window".into());
             }
@@ -159,7 +162,7 @@ fn is_good(snapshot: &Snapshot) -> bool {
     snapshot.state == SnapshotState::Visible && !snapshot.partial
 }
 
-/// Whether the window fits between two snapshots, by both clocks.
+/// Whether the window, plus the restore margin, fits between two snapshots by both clocks.
 fn spans(base: &Snapshot, newest: &Snapshot, window: u64) -> bool {
     age(base, newest) >= window.saturating_add(RESTORE_MS)
 }
@@ -169,17 +172,18 @@ fn age(base: &Snapshot, newest: &Snapshot) -> u64 {
     by_date.min(newest.finished_counted.saturating_sub(base.finished_counted))
 }
 
+/// Calls `visit` for each file of a journal until it returns `false`.
 fn each_file(
     view: &impl Queries,
     source: &SourceRef,
     generation: Generation,
-    mut look: impl FnMut(JournalFile) -> bool,
+    mut visit: impl FnMut(JournalFile) -> bool,
 ) -> Result<()> {
     let mut after = None;
     loop {
         let page = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
         for file in page.items {
-            if !look(file) {
+            if !visit(file) {
                 return Ok(());
             }
         }
@@ -190,18 +194,18 @@ fn each_file(
     }
 }
 
-/// Timeline and position of a segment, or of a part or label of one; none of a timeline's history.
+/// Returns the timeline and position of a segment, partial segment or backup label; `None` for a timeline history file.
 fn place(file: &str) -> Option<(&str, &str)> {
     segment_of(file)?.split_at_checked(POSITION_AT)
 }
 
-/// What is archived of a timeline.
+/// Summary of the archived WAL of one timeline.
 struct Timeline {
-    /// The first position.
+    /// The first archived position.
     begin: String,
-    /// Something came lately.
+    /// Whether a file was received recently.
     is_alive: bool,
-    /// When its last file came.
+    /// When the last file was received.
     last_at: u64,
 }
 
@@ -217,15 +221,15 @@ fn archived_timelines(
     each_file(view, &source.source, source.generation(), |file| {
         let streamed = ranges::segments(&file.name, size).map(|(_, last)| last.to_string());
         if let Some((timeline, position)) = place(streamed.as_deref().unwrap_or(&file.name)) {
-            let known = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
+            let summary = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
                 begin: position.to_owned(),
                 is_alive: false,
                 last_at: 0,
             });
-            known.is_alive |= is_recent(file.at);
-            known.last_at = known.last_at.max(file.at);
-            if position < known.begin.as_str() {
-                position.clone_into(&mut known.begin);
+            summary.is_alive |= is_recent(file.at);
+            summary.last_at = summary.last_at.max(file.at);
+            if position < summary.begin.as_str() {
+                position.clone_into(&mut summary.begin);
             }
         }
         true
@@ -237,44 +241,49 @@ fn timeline_of(snapshot: &Snapshot) -> Option<&str> {
     Some(place(&snapshot.wal.as_ref()?.last)?.0)
 }
 
-/// Timelines that still got WAL lately, in order. Any may be production's, and the backups those of a standby that was promoted for
-/// a test, or of an old primary that came back. A window of `u64::MAX` stands for none.
+/// Returns the timelines that received WAL recently, in ascending order. Any of them may be the production timeline,
+/// because the backups may come from a standby that was promoted for a test, or from an old primary that came back. A
+/// window of `u64::MAX` means that there is no window.
 fn still_written<'t>(timelines: &'t Timelines, newest: &Snapshot, window: u64) -> Vec<&'t str> {
     let since = newest
         .started_at
         .saturating_sub(window.checked_add(SILENT_MS).unwrap_or(SILENT_MS));
-    let written = timelines.iter().filter(|(_, known)| known.last_at >= since);
+    let written = timelines.iter().filter(|(_, summary)| summary.last_at >= since);
     written.map(|(name, _)| name.as_str()).collect()
 }
 
-/// Keeps the last snapshot that leads to each such timeline: without it that WAL is of no use.
+/// Retains the best base backup for each timeline that received WAL recently. That WAL is useless without one.
 pub(super) fn keep_live_timelines(
     view: &impl Queries,
     source: &Source,
     newest_first: &mut [Fate],
     window: u64,
 ) -> Result<()> {
-    let mut good: Vec<&mut Fate> = newest_first
+    let mut usable: Vec<&mut Fate> = newest_first
         .iter_mut()
-        .filter(|fate| {
-            is_good(&fate.snapshot) && Generation::of_snapshot(fate.snapshot.sequence) == source.generation()
+        .filter(|decision| {
+            is_good(&decision.snapshot)
+                && Generation::of_snapshot(decision.snapshot.sequence) == source.generation()
         })
         .collect();
-    let Some(newest) = good.first().map(|fate| fate.snapshot.clone()) else {
+    let Some(newest) = usable.first().map(|decision| decision.snapshot.clone()) else {
         return Ok(());
     };
-    // As a rule the journal need not be read.
-    if good.iter().all(|fate| !fate.stays.is_empty()) {
+    // Fast path: usually the journal need not be read.
+    if usable.iter().all(|decision| !decision.stays.is_empty()) {
         return Ok(());
     }
     let timelines = archived_timelines(view, source, |_| false)?;
     for timeline in still_written(&timelines, &newest, window) {
         let base = base_of(
-            good.iter().map(|fate| &fate.snapshot),
+            usable.iter().map(|decision| &decision.snapshot),
             timeline,
             &timelines[timeline].begin,
         );
-        if let Some(base) = base.map(|at| &mut good[at]).filter(|base| base.stays.is_empty()) {
+        if let Some(base) = base
+            .map(|index| &mut usable[index])
+            .filter(|base| base.stays.is_empty())
+        {
             base.stays
                 .push("best base backup for a timeline that recently received WAL".into());
         }
@@ -282,8 +291,9 @@ pub(super) fn keep_live_timelines(
     Ok(())
 }
 
-/// Which snapshot goes furthest on a timeline, or else ends last before it begins. Failing both, the oldest of an earlier timeline
-/// may still end before the fork.
+/// Returns the index of the best base backup for a timeline: the one that ends furthest along it, or else the last to
+/// end before the timeline begins. Failing both, it picks the oldest backup of an earlier timeline, which may still end
+/// before the fork.
 fn base_of<'s>(
     newest_first: impl Iterator<Item = &'s Snapshot>,
     timeline: &str,
@@ -291,30 +301,31 @@ fn base_of<'s>(
 ) -> Option<usize> {
     let ends = newest_first
         .enumerate()
-        .filter_map(|(at, snapshot)| Some((at, place(&snapshot.wal.as_ref()?.last)?)));
+        .filter_map(|(index, snapshot)| Some((index, place(&snapshot.wal.as_ref()?.last)?)));
     let ends: Vec<_> = ends.filter(|(_, end)| end.0 <= timeline).collect();
-    let leading = ends
+    let candidates = ends
         .iter()
         .rev()
         .filter(|(_, end)| end.0 == timeline || end.1 < begin);
-    leading
+    candidates
         .max_by_key(|(_, end)| *end)
         .or(ends.last())
-        .map(|(at, _)| *at)
+        .map(|(index, _)| *index)
 }
 
-/// What snapshots and the time that can be recovered need.
+/// The WAL that the snapshots and the recovery window need.
 struct Needed {
-    /// Of this timeline all from a position on.
+    /// A timeline and a position. All WAL of that timeline from that position onwards is needed.
     from: (String, String),
-    /// Later ones, up to this one. Controllers cannot read histories, so each may be an ancestor of it.
+    /// Later timelines are needed up to this one. Controllers cannot read history files, so any of them may be its
+    /// ancestor.
     last_timeline: String,
-    /// And what is between these, for each snapshot.
+    /// The first and last segment of each snapshot. The WAL in these ranges is needed too.
     ranges: Vec<(String, String)>,
 }
 
 impl Needed {
-    /// None where something of it is not known: then all stays.
+    /// Returns `None` if the needed WAL cannot be determined, in which case all WAL is retained.
     fn of(newest_first: &[Snapshot], window: u64, timelines: &Timelines) -> Option<Self> {
         let mut ranges = Vec::with_capacity(newest_first.len());
         for snapshot in newest_first {
@@ -322,38 +333,41 @@ impl Needed {
             ranges.push((wal.first.clone(), wal.last.clone()));
         }
         let newest = newest_first.iter().find(|snapshot| is_good(snapshot))?;
-        // The one from which the oldest moment of the window is reached; without such a one all that there are.
+        // Find the base backup for the oldest time in the window. If none is old enough, all backups count.
         let mut base = newest_first
             .iter()
             .position(|snapshot| is_good(snapshot) && spans(snapshot, newest, window));
-        // Silence alone does not end a timeline: its server may be idle or lost. A backup must have passed it since.
+        // Inactivity alone does not end a timeline, because its server may be idle or lost. A later backup must also
+        // have passed its start position.
         let (_, reached) = place(&newest.wal.as_ref()?.last)?;
-        let current = timelines.iter().rev().find(|(_, known)| {
-            known.is_alive || known.last_at >= newest.started_at || known.begin.as_str() >= reached
+        let current = timelines.iter().rev().find(|(_, summary)| {
+            summary.is_alive || summary.last_at >= newest.started_at || summary.begin.as_str() >= reached
         });
         let earlier = still_written(timelines, newest, window)
             .first()
             .copied()
             .filter(|name| Some(*name) < timeline_of(newest));
         let (from, last_timeline) = loop {
-            let at = base.unwrap_or(newest_first.len() - 1);
-            let (timeline, last) = place(&ranges[at].1)?;
-            let since = &ranges[..=at];
+            let index = base.unwrap_or(newest_first.len() - 1);
+            let (timeline, last) = place(&ranges[index].1)?;
+            let since = &ranges[..=index];
             let lowest = place(since.iter().map(|range| range.0.as_str()).min()?)?;
             let (highest, _) = place(since.iter().map(|range| range.1.as_str()).max()?)?;
             let highest = current.map_or(highest, |(name, _)| highest.max(name.as_str()));
-            // After a recovery to an older moment a later timeline begins before this snapshot's end: an older one leads there.
-            let is_before = |(later, known): (&String, &Timeline)| {
-                later.as_str() > timeline && later.as_str() <= highest && known.begin.as_str() <= last
+            // After a point-in-time recovery, a later timeline begins before the end of this snapshot. Only an older
+            // snapshot can reach that timeline.
+            let forks_earlier = |(later, summary): (&String, &Timeline)| {
+                later.as_str() > timeline && later.as_str() <= highest && summary.begin.as_str() <= last
             };
-            // Nor does a snapshot of a promoted standby lead to the earlier timeline on which backups, or WAL, went on.
+            // Likewise, a snapshot of a promoted standby cannot reach the earlier timeline on which backups or WAL
+            // continued.
             let lowest = earlier
                 .filter(|earlier| *earlier < lowest.0)
                 .map_or(lowest, |earlier| (earlier, ""));
-            let is_aside = lowest.0 < timeline || timelines.iter().any(is_before);
-            let older = newest_first.iter().skip(at + 1).position(is_good);
-            match older.filter(|_| is_aside) {
-                Some(older) => base = Some(at + 1 + older),
+            let needs_older_base = lowest.0 < timeline || timelines.iter().any(forks_earlier);
+            let older = newest_first.iter().skip(index + 1).position(is_good);
+            match older.filter(|_| needs_older_base) {
+                Some(older) => base = Some(index + 1 + older),
                 None => break ((lowest.0.to_owned(), lowest.1.to_owned()), highest.to_owned()),
             }
         };
@@ -365,7 +379,7 @@ impl Needed {
     }
 
     fn has(&self, file: &str) -> bool {
-        // Histories of timelines are small, and needed by each later one.
+        // Timeline history files are small, and every later timeline needs them.
         let Some((timeline, position)) = place(file) else {
             return true;
         };

@@ -9,9 +9,10 @@ use crate::{
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_policy::{Bounds, Interval, Sample, Timetable};
 
-/// The current interval of a source and the timetable that follows from it; none if its policy is not adaptive.
+/// The current interval of a source and the resulting timetable, or `None` if its policy is not adaptive.
 ///
-/// Runs count from the newest restorable snapshot, so that backups which fail or lose files never postpone a deadline.
+/// The interval counts from the newest restorable snapshot, so that backups which fail or lose files never postpone a
+/// deadline.
 pub(super) fn adapt(
     view: &impl Queries,
     policy: &Compiled,
@@ -39,7 +40,8 @@ pub(super) fn adapt(
     Ok(Some((interval, policy.timetable.with_interval(interval, since))))
 }
 
-/// A snapshot and its direct predecessors, including deleted ones. Across a gap, the rate would be understated.
+/// Samples a snapshot and its direct predecessors, including deleted ones. Sampling across a gap would understate the
+/// rate of change.
 fn samples(view: &impl Queries, newest: Snapshot) -> Result<Vec<Sample>> {
     let sample = |snapshot: &Snapshot| Sample {
         at: snapshot.started_at,

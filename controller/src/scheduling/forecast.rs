@@ -1,4 +1,4 @@
-//! The next run of a source, and the deadline for its next restorable snapshot.
+//! Forecasts the next run of a source and the deadline for its next restorable snapshot.
 
 use super::adaptive::adapt;
 use crate::{
@@ -15,31 +15,31 @@ use crate::{
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_policy::{Interval, Progress, Run, Timetable, selection::Rule};
 
-/// Most predecessors in a chain of `run_after`.
+/// Maximum number of predecessors in a `run_after` chain.
 const CHAIN_MAX: usize = 16;
-/// Time that a source has for its backup after that of its predecessor.
+/// Time allowed for a source's backup after its predecessor's backup has finished.
 const FOLLOWS_WITHIN_MS: u64 = 6 * 3600 * 1000;
 
-/// The upcoming work of a source.
+/// The next run and the deadlines of a source.
 #[derive(Debug, Clone)]
 pub struct Outlook<'p> {
-    /// Its policy.
+    /// The source's policy.
     pub policy: &'p Compiled,
-    /// The results of its runs.
+    /// The source's scheduling state, including the results of past runs.
     pub plan: SourcePlan,
-    /// The next run; none without a schedule.
+    /// The next run; `None` without a schedule.
     pub run: Option<Run>,
-    /// Its current interval and the timetable that follows from it, if the policy is adaptive.
+    /// The current interval and the resulting timetable, if the policy is adaptive.
     pub adapted: Option<(Interval, Timetable)>,
-    /// When its newest restorable snapshot finished.
+    /// When the newest restorable snapshot finished.
     pub saved_at: Option<UnixMillis>,
     /// Until when that snapshot is as recent as the schedule promises.
     pub fresh_until: Option<UnixMillis>,
     /// When the lack of a newer snapshot becomes a problem. A changed schedule gets time for its first run.
     pub overdue_at: Option<UnixMillis>,
-    /// A deadline that the catalog has yet to record, so that no policy change can postpone it.
+    /// A deadline that the catalog has yet to record. Once recorded, no policy change can postpone it.
     pub deadline_to_fix: Option<Deadline>,
-    /// Why the plan can never run.
+    /// Why the schedule can never run.
     pub obstacle: Option<String>,
 }
 
@@ -65,7 +65,8 @@ impl Outlook<'_> {
     }
 }
 
-/// The outlook of a source; none if it takes no snapshots, has no usable policy, or all its hosts were deleted.
+/// Forecasts the schedule of a source. Returns `None` if the source takes no snapshots, has no usable policy, or all
+/// its hosts were deleted.
 ///
 /// # Errors
 /// When the catalog cannot be read.
@@ -86,22 +87,22 @@ pub fn outlook<'p>(
         return Ok(None);
     }
     // A time in the future comes from a wrong clock and proves nothing.
-    let known = |at: UnixMillis| if at > now { 0 } else { at };
+    let unless_future = |at: UnixMillis| if at > now { 0 } else { at };
     let progress = Progress {
         // A changed schedule does not make up for runs that it never planned.
-        planned: plan.planned.max(known(policy.record.schedule_at)),
+        planned: plan.planned.max(unless_future(policy.record.schedule_at)),
         failures: plan.failures,
         failed_at: plan.failed_at,
     };
     let chain = Chain::read(view, policies, name, now)?;
     let run = match &policy.policy.run_after {
-        // The runs of its group are its backups.
+        // The source is backed up by the runs of its group.
         _ if view.scheduling_group(name)?.is_some() => None,
         None => chain.timetable(policy).next(&name.to_string(), &progress, now),
         Some(_) if chain.obstacle.is_some() => None,
-        Some(first) => policy
+        Some(predecessor) => policy
             .timetable
-            .next_after(last_success(view, first)?, &progress, now),
+            .next_after(last_success(view, predecessor)?, &progress, now),
     };
     let newest = newest_restorable(view, source)?;
     let saved_at = newest.as_ref().map(|snapshot| snapshot.finished_at);
@@ -111,17 +112,17 @@ pub fn outlook<'p>(
     let since = if since <= view.catalog_time()? {
         since
     } else {
-        known(since)
+        unless_future(since)
     };
     let fresh_until = chain.deadline(view, since)?;
-    let scheduled = match known(chain.changed_at) {
+    let scheduled = match unless_future(chain.changed_at) {
         changed_at if changed_at > since => chain.deadline(view, changed_at)?,
         _ => fresh_until,
     };
     let gave_up_at = (plan.failures > 0 && plan.failed_at > since && !run.is_some_and(|run| run.is_retry))
         .then_some(plan.failed_at);
-    let fixed = view.shortfall(name)?.deadline_after(sequence);
-    let overdue_at = [scheduled, gave_up_at, fixed].into_iter().flatten().min();
+    let recorded = view.shortfall(name)?.deadline_after(sequence);
+    let overdue_at = [scheduled, gave_up_at, recorded].into_iter().flatten().min();
     let is_behind = gave_up_at.is_some() || fresh_until.is_some_and(|at| at < now);
     Ok(Some(Outlook {
         policy,
@@ -132,7 +133,7 @@ pub fn outlook<'p>(
         fresh_until,
         overdue_at,
         deadline_to_fix: overdue_at
-            .filter(|at| is_behind && fixed != Some(*at))
+            .filter(|at| is_behind && recorded != Some(*at))
             .map(|at| Deadline { sequence, at }),
         obstacle: chain.obstacle,
     }))
@@ -182,7 +183,7 @@ struct Chain<'p> {
     /// The last change to any of their schedules.
     changed_at: UnixMillis,
     obstacle: Option<String>,
-    /// The adaptive interval of the last link, which follows no other source.
+    /// The adaptive interval of the last link, which has no predecessor.
     adapted: Option<(Interval, Timetable)>,
 }
 
@@ -194,7 +195,7 @@ impl<'p> Chain<'p> {
         now: UnixMillis,
     ) -> Result<Self> {
         let (mut chain, mut name) = (Self::default(), source.clone());
-        let why = loop {
+        let reason = loop {
             let Some(plan) = view.source_plan(&name)? else {
                 return Ok(chain);
             };
@@ -207,44 +208,46 @@ impl<'p> Chain<'p> {
                 .max(policy.record.schedule_at);
             chain.adapted = adapt(view, policy, &name, now)?;
             chain.links.push((name, policy));
-            let Some(first) = &policy.policy.run_after else {
+            let Some(predecessor) = &policy.policy.run_after else {
                 return Ok(chain);
             };
-            name = first.clone();
+            name = predecessor.clone();
             match view.source(&name)? {
                 None => break "does not exist",
-                Some(first) if view.is_retired(&first)? => break "belongs to a deleted host",
-                Some(first) if first.is_journal_only() || first.is_deleted() => break "has no backups",
+                Some(predecessor) if view.is_retired(&predecessor)? => break "belongs to a deleted host",
+                Some(predecessor) if predecessor.is_journal_only() || predecessor.is_deleted() => {
+                    break "has no backups";
+                }
                 _ if chain.links.iter().any(|(link, _)| *link == name) => break "waits for itself",
                 _ if chain.links.len() > CHAIN_MAX => break "makes the chain too long",
                 _ => {}
             }
         };
         Ok(Self {
-            obstacle: Some(format!("run_after leads to {name}, which {why}")),
+            obstacle: Some(format!("run_after leads to {name}, which {reason}")),
             ..Self::default()
         })
     }
 
-    /// The timetable of the last link, which has that policy.
+    /// The timetable of the last link, whose policy is `policy`.
     fn timetable<'a>(&'a self, policy: &'a Compiled) -> &'a Timetable {
         self.adapted
             .as_ref()
             .map_or(&policy.timetable, |(_, table)| table)
     }
 
-    /// When a snapshot taken at `since` should have a successor; none while no run is expected.
+    /// When a snapshot taken at `since` should have a successor; `None` while no run is expected.
     fn deadline(&self, view: &impl Queries, since: UnixMillis) -> Result<Option<UnixMillis>> {
         let mut deadline = None;
         for (name, policy) in self.links.iter().rev() {
             let table = &policy.timetable;
-            let Some(first) = &policy.policy.run_after else {
+            let Some(predecessor) = &policy.policy.run_after else {
                 deadline = self.timetable(policy).overdue_at(&view.spread_name(name)?, since);
                 continue;
             };
             // The predecessor's first backup since then counts. Later ones must not postpone the deadline.
             let mut triggered_at = None;
-            view.find_snapshot(first, |snapshot| {
+            view.find_snapshot(predecessor, |snapshot| {
                 if snapshot.finished_at > since {
                     triggered_at = Some(snapshot.finished_at);
                 }

@@ -1,4 +1,4 @@
-//! The next run of a group, and whether it has a recent good one.
+//! Computes a group's next scheduled run, and whether it has a recent good run.
 
 use crate::{
     catalog::{
@@ -33,7 +33,7 @@ pub struct GroupOutlook {
 pub fn next_group_run(policies: &Policies, group: &Group, now: UnixMillis) -> Option<Run> {
     let policy = policies.get(group.spec.policy.as_ref()?)?;
     let progress = Progress {
-        // A changed schedule does not make up for runs that it never planned.
+        // A changed schedule does not catch up on runs from before the change.
         planned: group.planned.max(past(policy.record.schedule_at, now)),
         failures: group.failures,
         failed_at: group.failed_at,
@@ -104,10 +104,10 @@ pub fn group_outlook(
     })
 }
 
-/// Why a group's policy cannot take full effect.
+/// Returns the reason why a group's policy cannot take full effect, if any.
 ///
 /// # Errors
-/// When the catalog cannot be read.
+/// If the catalog cannot be read.
 pub fn group_obstacle(view: &impl Queries, policies: &Policies, spec: &GroupSpec) -> Result<Option<String>> {
     let Some(name) = &spec.policy else {
         return Ok(None);
@@ -120,7 +120,7 @@ pub fn group_obstacle(view: &impl Queries, policies: &Policies, spec: &GroupSpec
             "policy {name} has `run_after`, which does not apply to groups; give it a `schedule`"
         )));
     }
-    // Copies follow the policy of each source.
+    // Replication to sites follows each source's own policy.
     for member in &spec.members {
         let Some(own) = view
             .source_plan(member)?
@@ -146,7 +146,7 @@ pub fn group_obstacle(view: &impl Queries, policies: &Policies, spec: &GroupSpec
     Ok(None)
 }
 
-/// A time in the future comes from a wrong clock and proves nothing.
+/// Returns `at`, or 0 if it is in the future. Such a time comes from a wrong clock and proves nothing.
 fn past(at: UnixMillis, now: UnixMillis) -> UnixMillis {
     if at > now { 0 } else { at }
 }

@@ -34,7 +34,8 @@ pub(crate) fn serving_agent<'s>(source: &'s Source, fleet: &dyn Fleet) -> Option
     connected.get(choose(&queues)?).copied()
 }
 
-/// The member that a waiting backup should move to. An operator's choice stands unless that agent remains offline.
+/// The member that a waiting backup should move to. An operator's choice is respected unless that agent remains
+/// offline.
 pub(crate) fn better_agent<'s>(
     job: &Job,
     source: &'s Source,
@@ -46,7 +47,7 @@ pub(crate) fn better_agent<'s>(
     serving_agent(source, fleet).filter(|agent| may_move && **agent != job.agent)
 }
 
-/// The first member if its server is a running standby; otherwise the primary on the newest timeline.
+/// Chooses the first member if its server is a running standby, and otherwise the primary on the newest timeline.
 fn choose(members: &[v1::Queue]) -> Option<usize> {
     let first = members.first()?;
     if first.primary.is_none() && !first.is_server_down {

@@ -1,7 +1,8 @@
-//! The controller's own certificate and its CA, both of which are replaced while it serves.
+//! The controller's certificate and its issuing CA, both of which can be replaced without a restart.
 //!
-//! Its certificate it makes anew by itself, at two thirds of its life. The CA below the offline root is renewed by an admin who
-//! has the recovery kit: its new key is made here and never leaves; only a request goes out, and a certificate comes in.
+//! The controller renews its certificate automatically at two thirds of its lifetime. The issuing CA is signed by the
+//! offline root, so an administrator with the recovery kit must renew it. The CA's new key is generated here and never
+//! exported: the controller sends a certificate request and receives the certificate.
 
 use crate::error::{Error, Result, lift};
 use bytes::Bytes;
@@ -21,21 +22,22 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// So long before the CA ends the log says so, each day: who renews it has to look for the recovery kit.
+/// The log warns daily from this long before the CA expires, because the administrator needs time to fetch the recovery
+/// kit.
 const TELL_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
 const TELL_EVERY: Duration = Duration::from_secs(24 * 3600);
 
-/// What this controller shows and signs with.
+/// The certificate that this controller presents, and the CA with which it issues certificates.
 pub struct Certificates {
     dir: PathBuf,
     now: RwLock<Arc<ControllerIdentity>>,
-    /// The key of the CA that the root was asked to certify. Locked while anything here is replaced.
+    /// The key of the CA for which a certificate was requested. This lock is also held during every replacement.
     wanted: Mutex<Option<TlsKey>>,
     server: OnceLock<ServerHandle>,
 }
 
 impl Certificates {
-    /// Those of an identity directory, with a new certificate if one is due.
+    /// Takes the identity that was loaded from `dir`, and renews the certificate if it is due.
     #[must_use]
     pub fn new(dir: PathBuf, identity: ControllerIdentity) -> Arc<Self> {
         let this = Self {
@@ -48,13 +50,13 @@ impl Certificates {
         Arc::new(this)
     }
 
-    /// As they are now.
+    /// Returns the current identity.
     #[must_use]
     pub fn current(&self) -> Arc<ControllerIdentity> {
         Arc::clone(&self.now.read())
     }
 
-    /// A chain of certificates (DER) for the key of a request.
+    /// Issues a certificate chain (DER) for the key in a certificate request.
     ///
     /// # Errors
     /// Those of [`IssuingCa::issue`].
@@ -66,10 +68,11 @@ impl Certificates {
         Ok(chain.iter().map(|der| Bytes::copy_from_slice(der)).collect())
     }
 
-    /// Asks for a new CA: the request that the root is to sign. An earlier one is forgotten.
+    /// Generates a new CA key, and returns the certificate request for the root to sign. This replaces any earlier
+    /// request.
     ///
     /// # Errors
-    /// `Internal` when no key can be made.
+    /// `Internal` if the key cannot be generated.
     pub fn request_ca(&self) -> Result<Vec<u8>> {
         let key = TlsKey::generate().map_err(lift)?;
         let request = key.certificate_request().map_err(lift)?;
@@ -77,49 +80,50 @@ impl Certificates {
         Ok(request)
     }
 
-    /// Takes the CA that the root signed, and a certificate of it for this controller. Waits for the disk.
+    /// Installs the CA certificate that the root signed, and issues a new controller certificate with it. Blocks on
+    /// disk I/O.
     ///
     /// # Errors
-    /// `Conflict` when it is not the one that was last asked for; `Unauthenticated` when hosts would not believe it; those of the
-    /// disk. Then everything stays as it was.
+    /// `Conflict` if the certificate does not match the last request; `Unauthenticated` if hosts would not trust it;
+    /// I/O errors. Nothing changes in these cases.
     pub fn take_ca(&self, certificate: Vec<u8>) -> Result<()> {
-        let mut wanted = self.wanted.lock();
-        let before = self.current();
-        let key = wanted.clone().ok_or_else(|| {
+        let mut pending_key = self.wanted.lock();
+        let old = self.current();
+        let key = pending_key.clone().ok_or_else(|| {
             Error::refused(
                 ErrorKind::Conflict,
                 "this controller has not requested a CA since it started; start the renewal again",
             )
         })?;
-        let (root, cluster) = (before.root().clone(), before.seed.cluster);
+        let (root, cluster) = (old.root().clone(), old.seed.cluster);
         let issuing = IssuingCa::from_parts(certificate.into(), key, root, cluster).map_err(lift)?;
-        let tls = own(&issuing, before.tls.identity(), &before.tls.hosts())?;
+        let tls = own(&issuing, old.tls.identity(), &old.tls.hosts())?;
         check_controller(tls.chain(), issuing.root(), cluster).map_err(lift)?;
         ControllerIdentity::save_issuing(&self.dir, &issuing).map_err(lift)?;
-        *wanted = None;
+        *pending_key = None;
         tracing::info!("installed a new controller CA");
         self.replace(ControllerIdentity {
-            seed: before.seed.clone(),
+            seed: old.seed.clone(),
             issuing,
             tls,
         });
         Ok(())
     }
 
-    /// Reissues the controller's certificate if it is not for exactly the hosts that `wanted` returns. Waits for the disk.
-    /// `wanted` is called under the lock, so an older list never replaces a newer one.
+    /// Reissues the controller's certificate unless it covers exactly the hosts that `list_hosts` returns. Blocks on
+    /// disk I/O. `list_hosts` is called under the lock, so an older list never replaces a newer one.
     ///
     /// # Errors
-    /// Those of `wanted` and of [`IssuingCa::issue`].
-    pub(crate) fn set_hosts(&self, wanted: impl FnOnce() -> Result<HostNames>) -> Result<()> {
-        let _alone = self.wanted.lock();
-        let (before, hosts) = (self.current(), wanted()?);
-        let has_expired = ends_at(before.issuing.certificate()).is_ok_and(|end| end <= holdfast_core::now());
-        if hosts != before.tls.hosts() && !has_expired {
-            let tls = own(&before.issuing, before.tls.identity(), &hosts)?;
+    /// Those of `list_hosts` and of [`IssuingCa::issue`].
+    pub(crate) fn set_hosts(&self, list_hosts: impl FnOnce() -> Result<HostNames>) -> Result<()> {
+        let _guard = self.wanted.lock();
+        let (old, hosts) = (self.current(), list_hosts()?);
+        let has_expired = ends_at(old.issuing.certificate()).is_ok_and(|end| end <= holdfast_core::now());
+        if hosts != old.tls.hosts() && !has_expired {
+            let tls = own(&old.issuing, old.tls.identity(), &hosts)?;
             self.replace(ControllerIdentity {
                 tls,
-                ..(*before).clone()
+                ..(*old).clone()
             });
         }
         Ok(())
@@ -127,23 +131,23 @@ impl Certificates {
 
     /// Reissues the controller's certificate for a newer generation of the cluster, which clients read from its incarnation.
     pub(crate) fn set_generation(&self, generation: u64) -> Result<()> {
-        let _alone = self.wanted.lock();
-        let (before, incarnation) = (self.current(), u32::try_from(generation).unwrap_or(u32::MAX));
-        if incarnation > before.tls.identity().incarnation {
+        let _guard = self.wanted.lock();
+        let (old, incarnation) = (self.current(), u32::try_from(generation).unwrap_or(u32::MAX));
+        if incarnation > old.tls.identity().incarnation {
             let identity = Identity {
                 incarnation,
-                ..before.tls.identity().clone()
+                ..old.tls.identity().clone()
             };
-            let tls = own(&before.issuing, &identity, &before.tls.hosts())?;
+            let tls = own(&old.issuing, &identity, &old.tls.hosts())?;
             self.replace(ControllerIdentity {
                 tls,
-                ..(*before).clone()
+                ..(*old).clone()
             });
         }
         Ok(())
     }
 
-    /// Shows them from the next handshake on, and stores the controller's own.
+    /// Saves the controller's new certificate, and presents it from the next handshake on.
     fn replace(&self, identity: ControllerIdentity) {
         match ControllerIdentity::save_own(&self.dir, &identity.tls) {
             Ok(()) => tracing::info!("renewed the controller certificate"),
@@ -160,42 +164,43 @@ impl Certificates {
     }
 
     pub(crate) fn renew_if_due(&self) {
-        // Whoever holds it brings a certificate, too, and waits for the disk.
-        let Some(_alone) = self.wanted.try_lock() else {
+        // The holder of the lock also installs a certificate, and blocks on disk I/O.
+        let Some(_guard) = self.wanted.try_lock() else {
             return;
         };
-        let (before, now) = (self.current(), holdfast_core::now());
-        // Only an admin can help then, and the log says so each day. It serves all the same: whoever brings a new CA has to reach it.
-        if ends_at(before.issuing.certificate()).is_ok_and(|end| end <= now) {
+        let (old, now) = (self.current(), holdfast_core::now());
+        // Only an administrator can replace an expired CA, and the log warns of it daily. The controller keeps serving,
+        // because the administrator must reach it to install the new CA.
+        if ends_at(old.issuing.certificate()).is_ok_and(|end| end <= now) {
             return;
         }
-        let renewed = match before.tls.is_due(now) {
+        let renewed = match old.tls.is_due(now) {
             Ok(false) => return,
-            Ok(true) => own(&before.issuing, before.tls.identity(), &before.tls.hosts()),
+            Ok(true) => own(&old.issuing, old.tls.identity(), &old.tls.hosts()),
             Err(error) => Err(lift(error)),
         };
         match renewed {
             Ok(tls) => self.replace(ControllerIdentity {
                 tls,
-                ..(*before).clone()
+                ..(*old).clone()
             }),
             Err(error) => tracing::error!(%error, "cannot renew the controller certificate"),
         }
     }
 
-    /// Renews what a server shows, until told to stop.
+    /// Renews the server's certificate whenever it is due, until `stop` is cancelled.
     pub async fn keep_fresh(self: Arc<Self>, server: ServerHandle, stop: CancellationToken) {
         {
             // The certificate may have been replaced since the server was created.
-            let _alone = self.wanted.lock();
+            let _guard = self.wanted.lock();
             if let Err(error) = server.replace_certificate(&self.current().tls) {
                 tracing::error!(%error, "cannot use the current controller certificate");
             }
             let _ = self.server.set(server);
         }
-        let mut told = None;
+        let mut last_warning = None;
         loop {
-            self.tell_end(&mut told);
+            self.tell_end(&mut last_warning);
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(limits::DATE_CHECK) => {}
@@ -204,20 +209,21 @@ impl Certificates {
         }
     }
 
-    fn tell_end(&self, told: &mut Option<SystemTime>) {
+    fn tell_end(&self, last_warning: &mut Option<SystemTime>) {
         let now = holdfast_core::now();
-        let is_near = ends_at(self.current().issuing.certificate()).is_ok_and(|end| end < now + TELL_BEFORE);
-        if is_near && told.is_none_or(|told| told + TELL_EVERY <= now) {
+        let expires_soon =
+            ends_at(self.current().issuing.certificate()).is_ok_and(|end| end < now + TELL_BEFORE);
+        if expires_soon && last_warning.is_none_or(|last_warning| last_warning + TELL_EVERY <= now) {
             tracing::warn!(
                 "the controller CA has expired or expires soon, and hosts cannot connect once it has; renew it \
                  with the recovery kit: holdfastctl admin renew --kit FILE"
             );
-            *told = Some(now);
+            *last_warning = Some(now);
         }
     }
 }
 
-/// A new certificate of the controller itself.
+/// Issues a certificate with a new key for the controller itself.
 pub(crate) fn own(issuing: &IssuingCa, identity: &Identity, hosts: &HostNames) -> Result<TlsIdentity> {
     let key = TlsKey::generate().map_err(lift)?;
     let request = key.certificate_request().map_err(lift)?;

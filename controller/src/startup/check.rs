@@ -1,4 +1,5 @@
-//! `run --check`: whether a controller would start with this configuration, here, now and as this user. Changes nothing.
+//! Implements `run --check`, which tests whether the controller could start with this configuration as the current
+//! user. It changes nothing.
 
 use crate::{
     config::{Config, MEMBER_FILE},
@@ -7,10 +8,10 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_net::{address::with_port, metrics, preflight, seed::ControllerIdentity, telemetry};
 
-/// Looks at everything that a start needs besides the state itself.
+/// Checks all prerequisites of a start, except for the stored state itself.
 ///
 /// # Errors
-/// What the start would fail with, and what helps.
+/// The error with which the start would fail, including advice.
 pub fn check(config: &Config) -> Result<()> {
     telemetry::check(&config.telemetry).map_err(lift)?;
     check_identity(config)?;
@@ -19,7 +20,7 @@ pub fn check(config: &Config) -> Result<()> {
         preflight::check_writable(&config.served_store()?.path).map_err(lift)?;
     }
     if preflight::is_locked(&config.lock_path()) {
-        // It runs: its addresses are taken by itself.
+        // The controller is already running, so its own listeners occupy the addresses.
         return Ok(());
     }
     let listen = with_port(&config.node.listen).map_err(lift)?;
@@ -31,7 +32,7 @@ pub fn check(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Accepts a complete identity, or that of a controller which has joined and waits to be added.
+/// Accepts a complete identity, or that of a controller which has joined and is waiting to be added.
 pub(crate) fn check_identity(config: &Config) -> Result<()> {
     let dir = &config.identity_dir;
     if dir.join(MEMBER_FILE).exists() && !ControllerIdentity::exists(dir) {
@@ -40,10 +41,10 @@ pub(crate) fn check_identity(config: &Config) -> Result<()> {
     identity(config).map(drop)
 }
 
-/// Who this controller is.
+/// Loads the controller's identity.
 ///
 /// # Errors
-/// When its files are missing, damaged or not for this user.
+/// If its files are missing, damaged or inaccessible to this user.
 pub fn identity(config: &Config) -> Result<ControllerIdentity> {
     let dir = &config.identity_dir;
     ControllerIdentity::load(dir).map_err(|error| {
@@ -109,14 +110,14 @@ mod tests {
         let root = RootCa::generate(cluster, now).unwrap();
         let issuing = root.make_issuing_ca(cluster, now).unwrap();
         let key = TlsKey::generate().unwrap();
-        let who = Identity {
+        let controller = Identity {
             cluster,
             role: Role::Controller,
             name: "ctl1".parse().unwrap(),
             incarnation: 1,
         };
         let chain = issuing
-            .issue(&who, &key.certificate_request().unwrap(), now)
+            .issue(&controller, &key.certificate_request().unwrap(), now)
             .unwrap();
         let seed = ClusterSeed {
             cluster,

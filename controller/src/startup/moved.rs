@@ -1,5 +1,5 @@
-//! A server that was moved away from: started again, it must not take agents from the one that serves now. What they hand in there, WAL above
-//! all, would be missing here, and nobody would be told.
+//! Prevents a controller from starting after the cluster has moved to another host. It would take agents from the new
+//! controller, which would then silently lack their uploads, in particular WAL.
 
 use crate::{
     catalog::{CatalogView, Queries as _},
@@ -15,32 +15,32 @@ use holdfast_net::{
 };
 use std::time::Duration;
 
-/// Holds the address of the controller that was seen instead of this one: it may be off when this one starts the next time.
+/// A marker file with the address of the replacing controller, which may be offline at the next start.
 const FILE: &str = "moved-away";
-/// How long another controller may take to answer.
+/// Connection timeout for probing another controller.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Longest address that is read back.
+/// Maximum length of the address in the marker file.
 const ADDRESS_MAX: usize = 1024;
 
-/// Refuses to serve while another controller of this cluster does, at an address that hosts were told of. To be called before this one
-/// listens.
+/// Refuses to start if another controller of this cluster serves at an address that was announced to the agents. Call
+/// this before listening.
 ///
 /// # Errors
-/// `Conflict`, saying what to do.
+/// `Conflict`, with instructions for the operator.
 pub async fn refuse_if_moved(config: &Config, view: &CatalogView, own: &ServerTls) -> Result<()> {
-    let told = view.meta()?.map(|meta| meta.addresses).unwrap_or_default();
+    let announced = view.meta()?.map(|meta| meta.addresses).unwrap_or_default();
     let file = config.data_dir.join(FILE);
-    let mut instead = durable::read(&file, ADDRESS_MAX)
+    let mut successor = durable::read(&file, ADDRESS_MAX)
         .ok()
         .and_then(|bytes| String::from_utf8(bytes).ok());
-    if instead.is_none() {
+    if successor.is_none() {
         let own_addresses = [with_port(config.address()), with_port(&config.node.listen)];
         let tls = ClientTls::new(&own.identity, &own.root).map_err(lift)?;
         let options = ConnectOptions {
             connect_timeout: PATIENCE,
             ..ConnectOptions::default()
         };
-        for address in told {
+        for address in announced {
             let is_own = own_addresses.iter().flatten().any(|own| *own == address);
             if !is_own
                 && connect(std::slice::from_ref(&address), &tls, &options)
@@ -48,12 +48,12 @@ pub async fn refuse_if_moved(config: &Config, view: &CatalogView, own: &ServerTl
                     .is_ok()
             {
                 durable::write(&file, address.as_bytes(), durable::PRIVATE_FILE).map_err(lift)?;
-                instead = Some(address);
+                successor = Some(address);
                 break;
             }
         }
     }
-    match instead {
+    match successor {
         None => Ok(()),
         Some(address) => Err(Error::refused(
             ErrorKind::Conflict,

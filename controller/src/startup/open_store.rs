@@ -1,4 +1,5 @@
-//! Opens the configured store, or makes it where nothing can be lost by that.
+//! Opens the configured primary store, creating it only if that cannot hide existing backups. Also implements
+//! `replace-store`.
 
 use crate::{
     catalog::{Actor, CatalogView, Command, Queries as _, model},
@@ -48,7 +49,8 @@ fn has_no_packs(path: &Path) -> bool {
     )
 }
 
-/// Creates the store that [`replace_store`] asked for. After a crash in between, the controller asks for that command again.
+/// Creates the store that [`replace_store`] requested. If this crashes partway, the controller asks the operator to
+/// repeat that command.
 pub(crate) fn create_replacement(path: &Path, id: Option<StoreId>) -> Result<()> {
     let request = path.join(REPLACE_FILE);
     std::fs::remove_file(&request).map_err(|error| Error::io("remove", &request, error))?;
@@ -56,7 +58,7 @@ pub(crate) fn create_replacement(path: &Path, id: Option<StoreId>) -> Result<()>
     if DirStore::is_unused(path)? {
         DirStore::create(path, id)?;
     }
-    // A store without this directory may be empty. It is created again with the first pack.
+    // An empty packs directory would make the store count as offline. It is created again with the first pack.
     let packs = path.join(Area::Packs.dir());
     if packs.is_dir() && has_no_packs(path) {
         std::fs::remove_dir(&packs).map_err(|error| Error::io("remove", &packs, error))?;
@@ -65,11 +67,11 @@ pub(crate) fn create_replacement(path: &Path, id: Option<StoreId>) -> Result<()>
     Ok(())
 }
 
-/// Opens the configured store. It is made where nothing lies yet, unless the catalog counts on packs: then an empty directory is a disk
-/// that is not mounted, or lost, or the wrong one.
+/// Opens the configured store. An unused directory becomes a new store, unless the catalog has packs: it is then an
+/// unmounted, lost or wrong disk.
 ///
 /// # Errors
-/// `Unavailable` when the store is not there, `Conflict` when it is in use, `Invalid` for another one.
+/// `Unavailable` if the store is missing, `Conflict` if it is in use, and `Invalid` if it is a different store.
 pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<dyn Store>> {
     let site = config
         .site
@@ -83,7 +85,7 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
     if is_replacement(&config.path) {
         create_replacement(&config.path, recorded.or(stores.first()).map(|record| record.id))?;
     }
-    // Who may not look there is told so by the attempt to open it.
+    // A permission error is ignored here, because opening the store reports it.
     let store = match (DirStore::is_unused(&config.path).unwrap_or(false), has_packs) {
         (true, false) => {
             let id = recorded.map_or_else(StoreId::generate, |record| record.id);
@@ -103,7 +105,8 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
             expected.id
         )));
     }
-    // One that was made, and never used. Who gives packs up for lost leaves nothing there but a marker.
+    // This store was created but never used. A store that replaces a lost one has only a marker, and no packs
+    // directory.
     if has_packs
         && config.path.join(Area::Packs.dir()).is_dir()
         && store.list(Area::Packs, None, 1).await?.is_empty()
@@ -116,7 +119,7 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
         path,
     };
     catalog.propose(Actor::System, None, command).await?;
-    // A store that takes nothing still serves restores; `status` tells of it.
+    // A store that cannot be written still serves restores, and `status` reports the problem.
     if let Err(error) = repair_keys(&view, &store).await {
         tracing::warn!(%error, "cannot restore key objects");
     }
@@ -132,14 +135,14 @@ fn has_packs(view: &CatalogView) -> Result<bool> {
     Ok(false)
 }
 
-/// Only people can know that a disk will not come back.
+/// The error for a missing store. Only an operator can know that a disk is permanently lost.
 fn offline(path: &Path, stores: &[model::Store]) -> Error {
-    let places: Vec<&str> = stores.iter().map(|store| store.path.as_str()).collect();
+    let paths: Vec<&str> = stores.iter().map(|store| store.path.as_str()).collect();
     let text = format!(
         "the store at {path} is offline: it contains no packs, but this cluster has backups (last stored at {}). \
          Mount the correct disk or correct `path`; to move a store, copy all of it first (cp -a). If the store is permanently lost, \
          mount an empty disk there, run `holdfast-controller replace-store {path}`, and start the controller again",
-        places.join(" or "),
+        paths.join(" or "),
         path = path.display(),
     );
     Error::refused(ErrorKind::Unavailable, text)
@@ -173,7 +176,7 @@ mod tests {
         );
         let id = store.id();
         drop(store);
-        // It was made while its disk was not mounted.
+        // The store was created while its disk was not mounted.
         std::fs::remove_dir_all(disk("new")).unwrap();
         assert_eq!(
             open_store(&world.catalog, &config(&disk("new")))
@@ -196,32 +199,34 @@ mod tests {
         world.back_up(&[pack], &[top.id]).await;
         std::fs::create_dir_all(disk("mounted/lost+found")).unwrap();
         drop(DirStore::create(&disk("unused"), id).unwrap());
-        for place in ["missing", "mounted", "unused"] {
-            let error = open_store(&world.catalog, &config(&disk(place)))
+        for dir_name in ["missing", "mounted", "unused"] {
+            let error = open_store(&world.catalog, &config(&disk(dir_name)))
                 .await
                 .err()
                 .unwrap();
-            assert_eq!(error.kind(), ErrorKind::Unavailable, "{place}: {error}");
+            assert_eq!(error.kind(), ErrorKind::Unavailable, "{dir_name}: {error}");
             assert!(error.to_string().contains("/first)"), "{error}");
         }
-        // What that error says to do when the disk is lost.
+        // Follow the error's instructions for a lost disk.
         replace_store(&disk("missing")).unwrap_err();
         assert_eq!(
             replace_store(&disk("store")).unwrap_err().kind(),
             ErrorKind::Conflict
         );
-        for place in ["mounted", "mounted", "unused"] {
-            replace_store(&disk(place)).unwrap();
+        for dir_name in ["mounted", "mounted", "unused"] {
+            replace_store(&disk(dir_name)).unwrap();
         }
-        // Earlier releases asked for this file.
+        // Earlier releases asked the operator to create this file.
         std::fs::create_dir(disk("marked")).unwrap();
         std::fs::write(
             disk("marked").join(MARKER),
             format!("version = 1\nid = \"{id}\"\n"),
         )
         .unwrap();
-        for place in ["mounted", "mounted", "unused", "marked"] {
-            let store = open_store(&world.catalog, &config(&disk(place))).await.unwrap();
+        for dir_name in ["mounted", "mounted", "unused", "marked"] {
+            let store = open_store(&world.catalog, &config(&disk(dir_name)))
+                .await
+                .unwrap();
             assert_eq!(store.id(), id);
             assert_eq!(store.list(Area::Keys, None, 10).await.unwrap().len(), 2);
         }

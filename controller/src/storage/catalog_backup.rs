@@ -1,5 +1,7 @@
-//! Keeps in the store what recovery needs beside packs and roots: the vaults' key objects, and a copy of the catalog, which holds
-//! them once more. The copy lies there twice. What is lost or damaged of either is put back.
+//! Keeps the data that an offline restore needs, besides packs and roots, in the store: the vaults' key objects, and a
+//! catalog backup, which also contains the key objects.
+//!
+//! Each catalog backup is written as two identical files. Lost or damaged key objects and backups are rewritten.
 
 mod keys;
 mod newer_keys;
@@ -26,31 +28,33 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::Mutex, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Files of one copy.
+/// Number of identical files per catalog backup.
 const TWICE: usize = 2;
-/// Files that are kept: the newest copy, and the one before for whoever copies the store just now.
+/// Number of files to keep: the newest backup, and the previous one for any tool that is copying the store at that
+/// moment.
 const KEPT: usize = 2 * TWICE;
-/// How often everything is read again.
+/// How often the key objects and backups are read back.
 const CHECK_EVERY: Duration = Duration::from_secs(3600);
 /// Backoff after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// How much longer the task rests than it worked.
+/// After an update, the task sleeps this many times as long as the update took.
 const REST: u32 = 10;
-/// Largest value of a 48-bit field in a copy's name.
+/// Largest value of a 48-bit field in a backup's name.
 const FIELD_MAX: u64 = (1 << 48) - 1;
 
-/// The keeper of one store's key objects and copies.
+/// Maintains the key objects and catalog backups in one store.
 pub struct Copies {
     catalog: Catalog,
     store: Arc<dyn Store>,
-    /// A follower's catalog may lag behind its own copies, and nothing else writes its key objects.
+    /// Whether this member is a follower. Its catalog may then lag behind its own backups, and nothing else writes its
+    /// key objects.
     is_follower: bool,
     written: Mutex<Written>,
     error: parking_lot::Mutex<Option<String>>,
     stored_epochs: parking_lot::Mutex<BTreeMap<VaultId, u32>>,
 }
 
-/// The last copy of this process.
+/// The last catalog backup that this process wrote.
 #[derive(Default)]
 struct Written {
     of: Fingerprint,
@@ -58,13 +62,13 @@ struct Written {
 }
 
 impl Copies {
-    /// The keeper of a store.
+    /// Creates a writer for a store.
     #[must_use]
     pub fn new(catalog: Catalog, store: Arc<dyn Store>) -> Arc<Self> {
         Self::with_role(catalog, store, false)
     }
 
-    /// The same for a cluster member that is not active.
+    /// Creates a writer for a cluster member that is not active.
     pub(crate) fn for_follower(catalog: Catalog, store: Arc<dyn Store>) -> Arc<Self> {
         Self::with_role(catalog, store, true)
     }
@@ -86,22 +90,22 @@ impl Copies {
         self.error.lock().clone()
     }
 
-    /// Follows the catalog until told to stop.
+    /// Updates the store whenever the catalog changes, until `stop` is cancelled.
     pub async fn keep(self: Arc<Self>, stop: CancellationToken) {
         let mut applied = self.catalog.subscribe();
         let mut check_at = Instant::now();
         let work = async {
             loop {
                 applied.borrow_and_update();
-                let began = Instant::now();
-                if self.update(began >= check_at).await.is_err() {
+                let started = Instant::now();
+                if self.update(started >= check_at).await.is_err() {
                     tokio::time::sleep(RETRY_AFTER).await;
                     continue;
                 }
-                if began >= check_at {
-                    check_at = began + CHECK_EVERY;
+                if started >= check_at {
+                    check_at = started + CHECK_EVERY;
                 }
-                tokio::time::sleep(began.elapsed() * REST).await;
+                tokio::time::sleep(started.elapsed() * REST).await;
                 if let Ok(Err(_)) = tokio::time::timeout_at(check_at, applied.changed()).await {
                     return;
                 }
@@ -110,10 +114,10 @@ impl Copies {
         stop.run_until_cancelled(work).await;
     }
 
-    /// Puts back now what the catalog has, and looks whether all else is there.
+    /// Immediately rewrites whatever can be restored from the catalog, and counts the missing roots and packs.
     ///
     /// # Errors
-    /// Those of the catalog and the store.
+    /// If the catalog or the store fails.
     pub async fn check(&self) -> Result<v1::CheckRecoveryResponse> {
         let repaired = self.update(true).await?;
         let view = self.catalog.view();
@@ -124,11 +128,10 @@ impl Copies {
         })
     }
 
-    /// Writes a copy if the catalog changed; with `reads_back` also if the last one is not whole. Returns what was lost or damaged.
-    pub(crate) async fn update(&self, reads_back: bool) -> Result<Vec<ObjectName>> {
-        let outcome = self
-            .update_from(&mut *self.written.lock().await, reads_back)
-            .await;
+    /// Writes a backup if the catalog has changed. With `read_back`, also writes one if the last backup is not intact.
+    /// Returns the objects that were lost or damaged.
+    pub(crate) async fn update(&self, read_back: bool) -> Result<Vec<ObjectName>> {
+        let outcome = self.update_from(&mut *self.written.lock().await, read_back).await;
         if let Err(error) = &outcome {
             tracing::warn!(%error, "cannot write the keys and the catalog copy to the store");
         }
@@ -136,40 +139,41 @@ impl Copies {
         outcome
     }
 
-    async fn update_from(&self, written: &mut Written, reads_back: bool) -> Result<Vec<ObjectName>> {
+    async fn update_from(&self, last_backup: &mut Written, read_back: bool) -> Result<Vec<ObjectName>> {
         let view = self.catalog.view();
-        let now = Fingerprint::of(&view, &written.of)?;
-        let mut is_due = now.urgent != written.of.urgent;
+        let current = Fingerprint::of(&view, &last_backup.of)?;
+        let mut is_due = current.urgent != last_backup.of.urgent;
         let mut repaired = Vec::new();
-        if reads_back {
-            for name in &written.names {
+        if read_back {
+            for name in &last_backup.names {
                 if !self.is_whole(name).await {
                     tracing::warn!(%name, "a catalog copy is missing or corrupt; writing a new one");
                     repaired.push(name.clone());
                 }
             }
-            is_due |= now != written.of || !repaired.is_empty();
+            is_due |= current != last_backup.of || !repaired.is_empty();
             repaired.extend(repair_keys(&view, &*self.store).await?);
         } else if is_due && self.is_follower {
             repair_keys(&view, &*self.store).await?;
         }
-        // A catalog that knows nothing must not hide the copy of one that did.
+        // An empty catalog must not supersede the backup of a populated one.
         let (Some(meta), false) = (view.meta()?, view.vaults()?.is_empty()) else {
             return Ok(repaired);
         };
         if is_due {
-            *written = Written {
+            *last_backup = Written {
                 names: self.write(tag(&meta)).await?,
-                of: now,
+                of: current,
             };
         }
-        if is_due || reads_back {
-            self.remove_old(tag(&meta), reads_back).await?;
+        if is_due || read_back {
+            self.remove_old(tag(&meta), read_back).await?;
         }
         Ok(repaired)
     }
 
-    /// Pauses retention if the newest copy knows more audit records than the catalog does: holds and changes of policies may be lost.
+    /// Pauses retention if the newest backup has more audit records than the catalog, because holds and policy changes
+    /// may then be lost.
     pub(crate) async fn detect_rollback(&self) -> Result<()> {
         let view = self.catalog.view();
         let (Some(meta), None) = (view.meta()?, view.retention_paused_at()?) else {
@@ -219,11 +223,11 @@ impl Copies {
     }
 
     async fn put_twice(&self, tag: u32, bytes: Bytes) -> Result<Vec<ObjectName>> {
-        let (now, audited) = (self.catalog.now(), self.audited()?);
+        let (now, audit_sequence) = (self.catalog.now(), self.audited()?);
         let mut number = self.list().await?.last().map_or(0, |(number, _)| *number);
         let mut names = Vec::new();
         for _ in 0..TWICE {
-            number = next_number(number, now, audited, tag);
+            number = next_number(number, now, audit_sequence, tag);
             let name = ObjectName::catalog(number.to_be_bytes());
             self.store.put(&name, bytes.clone()).await?;
             if self.store.get(&name, COPY_MAX).await? != bytes {
@@ -238,7 +242,8 @@ impl Copies {
         Ok(names)
     }
 
-    /// Removes this catalog's older copies. Those of another one stay: they may be all that is left of it.
+    /// Removes this catalog's older backups. Those of another catalog are kept, because they may be all that is left of
+    /// it.
     async fn remove_old(&self, tag: u32, also_damaged: bool) -> Result<()> {
         let mut own = 0;
         for (number, name) in self.list().await?.iter().rev() {
@@ -261,7 +266,7 @@ impl Copies {
             .is_ok_and(|bytes| catalog_copy::is_whole(&bytes))
     }
 
-    /// The copies, oldest first.
+    /// Lists the backup files with their numbers, oldest first.
     async fn list(&self) -> Result<Vec<(u128, ObjectName)>> {
         let listed = self.store.list(Area::Catalog, None, limits::LIST_PAGE).await?;
         let numbered = listed.into_iter().filter_map(|listed| match listed.name.kind()? {
@@ -272,16 +277,16 @@ impl Copies {
     }
 }
 
-/// Ends the names of one catalog's copies.
+/// Returns the value that ends the names of this catalog's backups, and distinguishes them from another catalog's.
 fn tag(meta: &Meta) -> u32 {
     (u128::from_be_bytes(*meta.cluster.as_bytes()) as u32) ^ (meta.founded_at as u32)
 }
 
-/// The ULID of the next copy: 48 bits of time, later than the last one whatever the clock said then, 48 of the audit trail's length,
-/// and the tag.
-fn next_number(last: u128, now: u64, audited: u64, tag: u32) -> u128 {
+/// Returns the ULID of the next backup file: 48 bits of time, 48 bits of the audit log's length, and the tag. The time
+/// is later than that of `last`, even if the clock was ahead then.
+fn next_number(last: u128, now: u64, audit_sequence: u64, tag: u32) -> u128 {
     let time = now.max((last >> 80) as u64 + 1).min(FIELD_MAX);
-    (u128::from(time) << 80) | (u128::from(audited & FIELD_MAX) << 32) | u128::from(tag)
+    (u128::from(time) << 80) | (u128::from(audit_sequence & FIELD_MAX) << 32) | u128::from(tag)
 }
 
 fn audited_of(number: u128) -> u64 {

@@ -1,5 +1,7 @@
-//! The closure check: everything that a new root reaches is stored. The pinned parent's closure was checked when it
-//! was committed and is kept, so the walk stops at its nodes and reads only paths that differ.
+//! The closure check, which verifies that every blob reachable from a new root is stored.
+//!
+//! The parent snapshot was checked at its own commit and is pinned. The walk therefore stops at the parent's nodes, and
+//! reads only the paths that differ.
 
 use super::links::{LinkReader, NODES_AT_ONCE};
 use crate::error::Result;
@@ -8,35 +10,38 @@ use holdfast_core::{ChunkId, limits};
 use holdfast_repo::{Link, Links};
 use std::collections::HashSet;
 
-/// Missing ids that are told apart; beyond, the count may include one more than once.
+/// Maximum number of missing IDs that are deduplicated. Beyond that, the count may include an ID more than once.
 const MISSING_TRACKED: usize = 1 << 20;
 
-/// Queries of one check that run side by side: an agent waits for its end, and with it whoever waits for the backup.
+/// Number of concurrent index lookups in one check. The agent, and anyone waiting for its backup, waits for the check
+/// to finish.
 const LOOKUPS_AT_ONCE: usize = 4;
 
-/// Half of an id: sets of these decide only what is walked again, and no two ids of honest origin share it.
+/// The first half of a chunk ID. Sets of these decide only which nodes are walked again, and honestly computed IDs do
+/// not collide in it.
 type Half = [u8; 16];
 
 fn half(id: &ChunkId) -> Half {
-    let mut half = [0; 16];
-    half.copy_from_slice(&id.0[..16]);
-    half
+    let mut prefix = [0; 16];
+    prefix.copy_from_slice(&id.0[..16]);
+    prefix
 }
 
-/// What a check found.
+/// The result of a check.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Missing {
-    /// Ids that must be sent again, as many as an answer names.
+    /// The IDs that must be uploaded again, up to the limit for one reply.
     pub ids: Vec<ChunkId>,
-    /// How many there are.
+    /// The total number of missing IDs.
     pub count: u64,
 }
 
 struct Walk<'a> {
     reader: &'a LinkReader,
-    /// Nodes that need no (further) walk: of the parent, or walked already. Memory: 16 bytes a node.
+    /// Nodes that need no further walk, because they belong to the parent or were already walked. Uses 16 bytes per
+    /// node.
     seen: HashSet<Half>,
-    /// Nodes of the parent that the new tree holds too: what is below them is shared.
+    /// Nodes of the parent that are also in the new tree, so that their subtrees are shared.
     shared: HashSet<Half>,
     missing: Missing,
     missing_seen: HashSet<Half>,
@@ -45,7 +50,7 @@ struct Walk<'a> {
 /// Checks the closure of a root's links, given the links of its parent's root.
 ///
 /// # Errors
-/// When the index or the store fails as a whole.
+/// If the index or the store fails as a whole.
 pub async fn check(reader: &LinkReader, root: &Links, parent: Option<&Links>) -> Result<Missing> {
     let mut walk = Walk {
         reader,
@@ -54,12 +59,12 @@ pub async fn check(reader: &LinkReader, root: &Links, parent: Option<&Links>) ->
         missing: Missing::default(),
         missing_seen: HashSet::new(),
     };
-    let mut old = parent.map(nodes).unwrap_or_default();
-    walk.seen.extend(old.iter().map(half));
+    let mut parent_level = parent.map(nodes).unwrap_or_default();
+    walk.seen.extend(parent_level.iter().map(half));
     let mut level = walk.children(&root.0).await?;
     while !level.is_empty() {
-        old.retain(|id| !walk.shared.contains(&half(id)));
-        old = walk.parents_next_level(&old).await?;
+        parent_level.retain(|id| !walk.shared.contains(&half(id)));
+        parent_level = walk.parents_next_level(&parent_level).await?;
         level = walk.next_level(&level).await?;
     }
     Ok(walk.missing)
@@ -75,11 +80,11 @@ fn nodes(links: &Links) -> Vec<ChunkId> {
 }
 
 impl Walk<'_> {
-    /// Takes note of the nodes below the parent's differing nodes.
+    /// Marks the child nodes of the parent's differing nodes as seen, and returns them.
     async fn parents_next_level(&mut self, level: &[ChunkId]) -> Result<Vec<ChunkId>> {
         let mut below = Vec::new();
         for ids in level.chunks(NODES_AT_ONCE) {
-            // A node of the parent that cannot be read shortens no walk; that is all.
+            // An unreadable node of the parent is harmless: it merely does not shorten the walk.
             for link in self.reader.links(ids).await?.into_iter().flatten().flatten() {
                 if link.is_node && self.seen.insert(half(&link.id)) {
                     below.push(link.id);
@@ -104,21 +109,21 @@ impl Walk<'_> {
         Ok(below)
     }
 
-    /// Checks that these are stored; returns the nodes among them that have to be walked.
+    /// Checks that the linked blobs are stored, and returns the nodes among them that must be walked.
     async fn children(&mut self, links: &[Link]) -> Result<Vec<ChunkId>> {
-        let mut asked: Vec<Link> = Vec::with_capacity(links.len());
+        let mut to_check: Vec<Link> = Vec::with_capacity(links.len());
         for link in links {
             if !link.is_node || self.seen.insert(half(&link.id)) {
-                asked.push(*link);
+                to_check.push(*link);
             } else {
                 self.shared.insert(half(&link.id));
             }
         }
-        asked.sort_unstable();
-        asked.dedup();
+        to_check.sort_unstable();
+        to_check.dedup();
         let (index, vault) = (&self.reader.index, self.reader.vault);
-        let answers = (0..asked.len()).step_by(limits::IDS_PER_QUERY).map(|from| {
-            let part = asked.iter().skip(from).take(limits::IDS_PER_QUERY);
+        let answers = (0..to_check.len()).step_by(limits::IDS_PER_QUERY).map(|from| {
+            let part = to_check.iter().skip(from).take(limits::IDS_PER_QUERY);
             let ids: Vec<ChunkId> = part.map(|link| link.id).collect();
             index.blocking(move |index| index.contains(vault, &ids))
         });
@@ -127,11 +132,12 @@ impl Walk<'_> {
             .try_collect()
             .await?;
         let mut below = Vec::new();
-        for (link, known) in asked.iter().zip(answers.into_iter().flatten()) {
+        for (link, known) in to_check.iter().zip(answers.into_iter().flatten()) {
             if !known {
                 self.miss(link.id);
             }
-            // Also of a node in a damaged pack, where that can still be read: what else is missing is better known at once.
+            // Walk a node in a damaged pack too, if it is still readable, so that everything missing is reported at
+            // once.
             if link.is_node {
                 below.push(link.id);
             }

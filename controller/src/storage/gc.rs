@@ -1,10 +1,13 @@
-//! Garbage collection: mark what snapshots reach, delete packs without any of it, copy what little is live out of mostly dead ones.
+//! Garbage collection: marks the chunks that snapshots reach, deletes packs without live chunks, and rewrites mostly
+//! dead packs.
 //!
-//! While nothing writes, packs are deleted at once. Beside backups they are condemned first (`gc/condemn.rs`).
+//! An exclusive run, during which nothing writes, deletes packs immediately. A concurrent run (`beside`) lets backups
+//! continue, and first condemns the packs (`gc/condemn.rs`).
 //!
-//! **Architecture invariants.** Everything destructive is first a [`Plan`]. A pack is deleted only after the catalog
-//! has said so for ever; a copy is registered and indexed before its original is deleted. At every step a crash
-//! leaves a state from which [`Gc::resume`] ends the run; the next run does what was left.
+//! **Architecture invariants.** Every destructive action is first described by a [`Plan`]. A pack file is deleted only
+//! after the catalog has recorded its permanent deletion. A rewritten pack is registered and indexed before its
+//! original is deleted. After a crash at any step, [`Gc::resume`] can end the run, and the next run does the remaining
+//! work.
 
 mod condemn;
 mod execute;
@@ -40,68 +43,69 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use unknown::RootId;
 
-/// Packs or snapshots of one command.
+/// Maximum number of packs or snapshots per catalog command.
 const BATCH: usize = 512;
-/// First and longest pause between tries to end a run whose end failed.
+/// Initial and maximum backoff between attempts to end a run.
 const END_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-/// What was done, or, of a dry run, would be.
+/// What a run did, or what a dry run would do.
 #[derive(Debug, Default, Clone)]
 pub struct GcReport {
-    /// Deleted snapshots that are gone for good.
+    /// Deleted snapshots that were removed permanently.
     pub snapshots_forgotten: u64,
-    /// Packs that stay as they are.
+    /// Packs that were left unchanged.
     pub packs_kept: u64,
-    /// Packs deleted whole.
+    /// Packs that were deleted without rewriting.
     pub packs_deleted: u64,
-    /// Packs whose live blobs were copied, and that were deleted then.
+    /// Packs that were deleted after their live blobs were copied.
     pub packs_rewritten: u64,
-    /// Bytes of deleted packs less bytes of new ones.
+    /// Bytes of deleted packs minus bytes of new packs.
     pub bytes_freed: u64,
-    /// Blobs that something reaches.
+    /// Reachable blobs.
     pub chunks_live: u64,
-    /// Blobs that nothing reaches.
+    /// Unreachable blobs.
     pub chunks_dead: u64,
-    /// Snapshots and pages of journals that only the store knows. They stay, with all that they need.
+    /// Snapshots and journal pages that are in the store but not in the catalog. They are retained with all their data.
     pub unknown_roots: u64,
-    /// Snapshots that were deleted within the last day: they stay, whoever asks.
+    /// Snapshots that were deleted within the last day. They are retained regardless of the options.
     pub snapshots_too_new: u64,
-    /// When the last of them can go.
+    /// When the last of those snapshots can be removed.
     pub too_new_until: UnixMillis,
-    /// The plan of each vault.
+    /// The plan for each vault.
     pub plans: Vec<Plan>,
 }
 
-/// What the operator asks.
+/// Options of a garbage collection run.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct GcOptions {
-    /// Only say what would be done.
+    /// Only report what would be done.
     pub dry_run: bool,
-    /// Room is needed: deleted snapshots go whatever their undo period says, save those of the last day, and so does what interrupted
-    /// runs left for the next ones.
+    /// Free space urgently: remove deleted snapshots before their undo period ends, except those deleted within the
+    /// last day. Also remove the packs that interrupted backups left for reuse.
     pub ignore_undo: bool,
-    /// Snapshots and pages of journals that only the store knows go too. Only while nothing writes.
+    /// Also remove snapshots and journal pages that are in the store but not in the catalog. Requires an exclusive run.
     pub discard_unknown: bool,
-    /// Backups go on meanwhile, also where none runs yet. What interrupted uploads left stays.
+    /// Run concurrently with backups, even if none is running yet. Packs left by interrupted uploads are retained.
     pub beside: bool,
 }
 
-/// Collects garbage of one store.
+/// The garbage collector of one store.
 #[derive(Clone)]
 pub struct Gc {
     catalog: Catalog,
     store: Arc<dyn Store>,
     index: Arc<ChunkIndex>,
-    /// A run of this process; one that the catalog knows without it is an interrupted one.
+    /// Held while this process runs a collection. If the catalog records a run while this is free, that run was
+    /// interrupted.
     running: Arc<Mutex<()>>,
-    /// Held by an operator's run, also while it waits for the automatic one to end.
+    /// Held by a manual run, including while it waits for the automatic run to finish.
     manual: Arc<Mutex<()>>,
-    /// Snapshots and pages that only the store knows, when it was last looked.
+    /// The snapshots and pages that were in the store but not in the catalog at the last check.
     unknown: Arc<parking_lot::Mutex<UnknownRoots>>,
 }
 
 impl Gc {
-    /// A collector over these parts.
+    /// Creates a collector.
     #[must_use]
     pub fn new(catalog: Catalog, store: Arc<dyn Store>, index: Arc<ChunkIndex>) -> Self {
         Self {
@@ -114,11 +118,12 @@ impl Gc {
         }
     }
 
-    /// Runs to the end, in a task of its own: a caller that goes away does not leave half a run.
+    /// Runs a collection in its own task, so that it completes even if the caller is cancelled.
     ///
     /// # Errors
-    /// `Conflict` while sessions are open or another run goes on, except that an operator's run waits for the automatic one.
-    /// `Corrupt` when something that a snapshot reaches is missing; only packs that it cannot need are deleted from that vault.
+    /// `Conflict` while sessions are open or another run is in progress, except that a manual run waits for the
+    /// automatic one. `Corrupt` if data that a snapshot references is missing; only packs that the snapshot cannot need
+    /// are deleted from that vault.
     pub async fn run(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {
         let this = self.clone();
         tokio::spawn(async move {
@@ -132,10 +137,10 @@ impl Gc {
         .map_err(|_| Error::Internal("garbage collection terminated abnormally".into()))?
     }
 
-    /// Whether a run now would forget deleted snapshots.
+    /// Whether a run now would permanently remove any deleted snapshots.
     ///
     /// # Errors
-    /// When the catalog cannot be read.
+    /// If the catalog cannot be read.
     pub fn has_forgettable(&self) -> Result<bool> {
         let deleted = deleted(&self.catalog.view(), self.catalog.both_clocks()?, false)?;
         Ok(!deleted.forgettable.is_empty())
@@ -146,10 +151,10 @@ impl Gc {
         self.running.try_lock().is_err()
     }
 
-    /// Ends a run that an earlier process began. Called at the start, after the index was synced.
+    /// Ends a run that an earlier process started. Called at startup, after the index is synchronised.
     ///
     /// # Errors
-    /// Those of the catalog and the index.
+    /// If the catalog or the index fails.
     pub async fn resume(&self) -> Result<()> {
         let running = self.running.clone().lock_owned().await;
         if let Some(run) = self.catalog.view().gc_run()? {
@@ -189,7 +194,8 @@ impl Gc {
         Ok(report)
     }
 
-    /// Begins while nothing writes, or, where something does, beside it.
+    /// Begins an exclusive run, or falls back to a concurrent one if sessions are writing. Returns the run's fence and
+    /// the effective options.
     async fn begin(&self, actor: Actor, options: GcOptions) -> Result<(u64, GcOptions)> {
         // An exclusive run stops all streams, which blocks synchronous commits and can force Redis to resynchronise.
         let sources: Vec<Source> = self.catalog.view().all(&[keys::SOURCE])?;
@@ -224,7 +230,7 @@ impl Gc {
         }
     }
 
-    /// Ends a run that could not be ended, for as long as it is the catalog's: until then every session would be refused.
+    /// Retries ending a run for as long as the catalog records it. Until it ends, every session is refused.
     async fn end_later(self, fence: u64, running: OwnedMutexGuard<()>) {
         let mut pause = END_PAUSE.0;
         loop {
@@ -261,37 +267,37 @@ impl Gc {
                 snapshots: snapshots.to_vec(),
                 ignore_undo: options.ignore_undo,
             };
-            // Some may be wanted again.
+            // Some may have been undeleted in the meantime.
             if let Reply::Count(count) = self.catalog.propose(Actor::System, None, command).await? {
                 report.snapshots_forgotten += count;
             }
         }
         self.forget_pages(fence, &view).await?;
-        // After the forgetting: those roots are to be removed.
-        let gone = view.roots_gone()?;
+        // Read after the snapshots and pages were forgotten, so that their roots are included.
+        let forgotten_roots = view.roots_gone()?;
         let unknown = self.unknown_roots(&view, options).await?;
         let mut failed = None;
-        let mut left_alone = HashSet::new();
+        let mut damaged_vaults = HashSet::new();
         for vault in view.vaults()? {
-            // A damaged vault must not keep the space of all others.
+            // A damaged vault must not prevent the collection of the others.
             if let Err(error) = self
                 .collect_vault(fence, &vault, (&unknown.kept, options), &mut report)
                 .await
             {
                 tracing::error!(vault = %vault.name, %error, "garbage collection failed for a vault");
-                left_alone.insert(vault.id);
+                damaged_vaults.insert(vault.id);
                 failed.get_or_insert(error);
             }
         }
-        // What a damaged pack held may lie in one that nobody registered.
-        left_alone.extend(view.damaged_packs(None)?.iter().map(|damage| damage.vault));
+        // An unregistered pack may hold the content of a damaged one.
+        damaged_vaults.extend(view.damaged_packs(None)?.iter().map(|damage| damage.vault));
         self.remove_roots(&unknown.dead).await?;
-        for roots in gone.chunks(BATCH) {
+        for roots in forgotten_roots.chunks(BATCH) {
             let roots = roots.to_vec();
             let command = Command::RootsRemoved { roots };
             self.catalog.propose(Actor::System, None, command).await?;
         }
-        self.tidy(&view, &left_alone, options.beside).await?;
+        self.tidy(&view, &damaged_vaults, options.beside).await?;
         report.unknown_roots = self.count_unknown(&view, &unknown.kept).await?;
         if report.unknown_roots == 0 {
             *self.unknown.lock() = UnknownRoots::default();
@@ -312,15 +318,15 @@ impl Gc {
     ) -> Result<()> {
         let view = self.catalog.view();
         tracing::debug!(target: "holdfast::phase", phase = "gc-mark");
-        // Before the marking: what comes later may be reached by what is not marked.
+        // Taken before marking: packs registered later may be referenced by roots that were not marked.
         let as_of = view.applied_index();
         let mut live = Live::default();
         self.mark_readable(&view, vault.id, &HashSet::new(), &mut live)
             .await?;
         self.mark_unknown(vault, unknown, &mut live).await?;
-        let when = (as_of, self.catalog.now());
+        let plan_point = (as_of, self.catalog.now());
         let plan = self
-            .plan(&view, vault.id, &live, when, options.ignore_undo)
+            .plan(&view, vault.id, &live, plan_point, options.ignore_undo)
             .await?;
         tracing::info!(%plan, "garbage collection");
         report.add(&plan);
@@ -349,9 +355,9 @@ impl Gc {
             let mut live = Live::default();
             self.mark_readable(&view, vault.id, &forget, &mut live).await?;
             self.mark_unknown(&vault, &unknown.kept, &mut live).await?;
-            let when = (as_of, self.catalog.now());
+            let plan_point = (as_of, self.catalog.now());
             let plan = self
-                .plan(&view, vault.id, &live, when, options.ignore_undo)
+                .plan(&view, vault.id, &live, plan_point, options.ignore_undo)
                 .await?;
             if let Some(unreadable) = live.unreadable {
                 return Err(unreadable.error("would free", plan.bytes_to_free()));
@@ -364,11 +370,11 @@ impl Gc {
         Ok(report)
     }
 
-    /// Ends a run. The index must have let go of deleted packs before sessions may open again: a commit check
-    /// would count on them.
+    /// Ends a run. Deleted packs must leave the index before sessions may open again, or a commit check would rely on
+    /// them.
     async fn end(&self, fence: u64) -> Result<()> {
         sync::drop_gone(&self.index, &self.catalog.view()).await?;
-        // Of a run that broke off.
+        // An interrupted run may have left packs condemned.
         let condemned = self.catalog.view().condemned_packs()?;
         self.spare(fence, &condemned).await?;
         self.catalog
@@ -396,19 +402,19 @@ impl GcReport {
     }
 }
 
-/// What a run does with deleted snapshots.
+/// Deleted snapshots, classified by whether a run may remove them.
 #[derive(Default)]
 struct Deleted {
-    /// Nobody can have them back any more.
+    /// Snapshots that can no longer be undeleted.
     forgettable: Vec<SnapshotId>,
-    /// How many stay although the operator does not want the undo period.
+    /// The number of snapshots that are retained even though the undo period is ignored.
     too_new: u64,
-    /// When the last of those can go.
+    /// When the last of those can be removed.
     too_new_until: UnixMillis,
 }
 
-/// Sorts deleted snapshots by whether their undo period is over, or, where that is not wanted, their first day. What open sessions
-/// build on stays.
+/// Classifies deleted snapshots by whether their undo period has ended, or with `ignore_undo`, their first day. Parents
+/// of open sessions are retained.
 fn deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<Deleted> {
     let pinned: HashSet<SnapshotId> = view
         .open_sessions()?
@@ -424,12 +430,12 @@ fn deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<Deleted> {
             .iter()
             .filter(|s| s.state == SnapshotState::Deleted && !s.is_held(now) && !pinned.contains(&s.id));
         for snapshot in candidates {
-            let left = snapshot.undo_left(now, ignore_undo);
-            if left == 0 {
+            let remaining_ms = snapshot.undo_left(now, ignore_undo);
+            if remaining_ms == 0 {
                 deleted.forgettable.push(snapshot.id);
             } else if ignore_undo {
                 deleted.too_new += 1;
-                deleted.too_new_until = deleted.too_new_until.max(now.date.saturating_add(left));
+                deleted.too_new_until = deleted.too_new_until.max(now.date.saturating_add(remaining_ms));
             }
         }
         after = page.next;

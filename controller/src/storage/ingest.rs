@@ -1,7 +1,8 @@
-//! Ingest: a pack from the wire to the disk, the catalog and the index, in this order, then the acknowledgement.
+//! Receives packs from agents. Each pack is written to disk, registered in the catalog, indexed and then acknowledged,
+//! in that order.
 //!
-//! **Architecture invariants.** Nothing is registered before its bytes, its name and its directory are synced.
-//! Nothing is indexed before it is registered: an id that the index knows belongs to a pack that the catalog keeps.
+//! **Architecture invariants.** A pack is registered only after its bytes, its name and its directory are synced. It is
+//! indexed only after it is registered, so every ID in the index belongs to a pack that the catalog retains.
 
 mod receive;
 mod registrar;
@@ -25,15 +26,15 @@ use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 use uploads::{Turn, Uploads};
 
-/// What a store keeps free for commits, deletions and garbage collection, unless configured: the smaller of
-/// 2 % and this.
+/// Upper limit of the default reserve, which is otherwise 2 % of the store. The reserve is kept free for commits,
+/// deletions and garbage collection.
 const RESERVE_MAX: u64 = 10 << 30;
-/// How often broken uploads are looked through.
+/// How often to check for interrupted uploads that can be discarded.
 const BROKEN_CHECK: Duration = Duration::from_secs(1);
-/// Shortest thing that can be a pack.
+/// Minimum length of a pack.
 const PACK_MIN: u64 = (HEADER_LEN + TRAILER_LEN) as u64;
 
-/// Takes packs in.
+/// Receives, stores, registers and indexes packs.
 pub struct Ingest {
     store: Arc<dyn Store>,
     index: Arc<ChunkIndex>,
@@ -43,17 +44,17 @@ pub struct Ingest {
     uploads: Uploads,
 }
 
-/// A pack as its sender announces it.
+/// A pack's ID and length, as declared by its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Announced {
-    /// Its id.
+    /// The pack's ID.
     pub pack: PackId,
-    /// Its length in bytes.
+    /// The pack's length in bytes.
     pub len: u64,
 }
 
 impl Ingest {
-    /// Ingest into this store. `reserve` is in bytes; `None` means the smaller of 2 % and 10 GiB.
+    /// Creates the ingest for `store`. `reserve` is in bytes; `None` means the smaller of 2 % and 10 GiB.
     #[must_use]
     pub fn new(
         store: Arc<dyn Store>,
@@ -71,19 +72,20 @@ impl Ingest {
         }
     }
 
-    /// Bytes that the store keeps free.
+    /// The bytes to keep free in a store of `total` bytes.
     #[must_use]
     pub fn reserve_of(&self, total: u64) -> u64 {
         reserve_of(self.reserve, total)
     }
 
-    /// Receives one pack for an open session, from `offset` on; returns whether it was there already. Acknowledge when it
-    /// returns `Ok`. What had arrived when a line breaks is kept for the next attempt, see [`Ingest::arrived`].
+    /// Receives one pack for an open session, starting at `offset`. Returns whether it was already stored. The upload
+    /// may be acknowledged once this returns `Ok`. If the connection fails, the received bytes are kept for the next
+    /// attempt; see [`Ingest::arrived`].
     ///
     /// # Errors
-    /// `NoSpace` below the reserve or on a full disk; `Invalid`, `Corrupt` and `Denied` for what is no pack of the
-    /// session's vault; `Conflict` for a pack that was deleted; `Unavailable` when the stream broke, a newer one of the same
-    /// pack began, or nothing is kept up to `offset`; `Fenced` from the catalog.
+    /// `NoSpace` below the reserve or on a full disk. `Invalid`, `Corrupt` or `Denied` if the data is not a valid pack
+    /// of the session's vault. `Conflict` for a deleted pack. `Unavailable` if the stream was interrupted, a newer
+    /// upload of the same pack started, or the upload cannot resume at `offset`. `Fenced` from the catalog.
     pub async fn receive<S>(
         &self,
         session: &Session,
@@ -105,51 +107,51 @@ impl Ingest {
                 ),
             ));
         }
-        let turn = self.uploads.begin(pack).await?;
+        let guard = self.uploads.begin(pack).await?;
         if self.is_kept(session, announced).await? {
             return Ok(true);
         }
         self.check_space(session, len).await?;
-        let receiving = self.begin(&turn, session, announced, offset).await?;
-        let received = take(&turn, session, receiving, frames).await?;
+        let receiving = self.begin(&guard, session, announced, offset).await?;
+        let received = take(&guard, session, receiving, frames).await?;
         // Checked before registration: later backups would otherwise deduplicate against chunks that nobody can read.
         if let Err(error) = crate::storage::key_epoch::check(&self.view, session, received.epoch.unwrap_or(0))
         {
             received.upload.abort().await;
             return Err(error);
         }
-        // In place of whatever an earlier attempt left, or a disk made of it: these bytes were checked.
+        // Replace any file left by an earlier attempt or damaged on disk, because these bytes were verified.
         received.upload.replace(&ObjectName::pack(&pack)).await?;
         let outcome = self.register(session, announced).await?;
         let indexed = sync::indexed(pack, session.vault, &received.directory);
         self.index.blocking(move |index| index.add(&[indexed])).await?;
         if self.index.is_damaged(pack) {
-            // It is whole again, which is noted once it was read.
+            // The pack is intact again. Queue it for verification, which clears the damage record.
             self.index.suspect(pack);
         }
         Ok(outcome)
     }
 
-    /// How much of a pack has arrived in an upload that broke off: the next one may begin there. One that still seems to run
-    /// is ended, since its sender asks.
+    /// Returns how many bytes of an interrupted upload were received, which is the offset at which it can resume. An
+    /// upload of the pack that still appears to be running is stopped, because its sender has evidently abandoned it.
     ///
     /// # Errors
-    /// `Unavailable` when the older upload does not end.
+    /// `Unavailable` if the older upload does not stop.
     pub async fn arrived(&self, session: &Session, announced: Announced) -> Result<u64> {
-        let turn = self.uploads.begin(announced.pack).await?;
-        let Some(receiving) = turn.resume() else {
+        let guard = self.uploads.begin(announced.pack).await?;
+        let Some(receiving) = guard.resume() else {
             return Ok(0);
         };
         if !receiving.is_of(announced, session.vault) {
             receiving.abort().await;
             return Ok(0);
         }
-        let taken = receiving.taken();
-        turn.keep(receiving, session).await;
-        Ok(taken)
+        let received_len = receiving.taken();
+        guard.keep(receiving, session).await;
+        Ok(received_len)
     }
 
-    /// Gives up broken uploads that nobody will go on with, until told to stop.
+    /// Periodically discards interrupted uploads that will not be resumed, until `stop` is cancelled.
     pub async fn give_up_broken(self: Arc<Self>, stop: CancellationToken) {
         loop {
             tokio::select! {
@@ -170,16 +172,18 @@ impl Ingest {
 
     async fn begin(
         &self,
-        turn: &Turn<'_>,
+        guard: &Turn<'_>,
         session: &Session,
         announced: Announced,
         offset: u64,
     ) -> Result<Receiving> {
-        match turn.resume() {
-            Some(kept) if offset > 0 && kept.taken() == offset && kept.is_of(announced, session.vault) => {
-                return Ok(kept);
+        match guard.resume() {
+            Some(partial)
+                if offset > 0 && partial.taken() == offset && partial.is_of(announced, session.vault) =>
+            {
+                return Ok(partial);
             }
-            Some(kept) => kept.abort().await,
+            Some(partial) => partial.abort().await,
             None => {}
         }
         if offset > 0 {
@@ -192,7 +196,7 @@ impl Ingest {
         Ok(Receiving::new(upload, announced, session.vault))
     }
 
-    /// Whether the pack is registered, on disk and in the index; an index that lacks it gets it.
+    /// Whether the pack is registered, on disk and indexed. Adds it to the index if only that is missing.
     async fn is_kept(&self, session: &Session, announced: Announced) -> Result<bool> {
         let Announced { pack, len } = announced;
         if self.view.pack_deleted_at(pack)?.is_some() {
@@ -210,7 +214,7 @@ impl Ingest {
                 format!("pack {pack} is registered with a different vault or length"),
             ));
         }
-        // One that the disk has lost or damaged is taken again: that heals it.
+        // Accept a lost or damaged pack again, which repairs it.
         if self.index.is_damaged(pack) || self.store.head(&ObjectName::pack(&pack)).await? != Some(len) {
             return Ok(false);
         }
@@ -219,7 +223,7 @@ impl Ingest {
             self.index.blocking(move |index| index.add(&[read])).await?;
         }
         if self.index.blocking(move |index| index.is_condemned(pack)).await? {
-            // A collection found nothing that needs it, and now something does.
+            // Garbage collection found the pack unused, but this session now needs it.
             let _verdict = self.index.verdict().await;
             self.register(session, announced).await?;
             self.index.blocking(move |index| index.spare(&[pack])).await?;
@@ -230,11 +234,11 @@ impl Ingest {
     async fn check_space(&self, session: &Session, len: u64) -> Result<()> {
         let space = self.store.space().await?;
         let reserve = self.reserve_of(space.total);
-        let kept = kept_free(reserve, session.is_journal);
-        if space.free >= kept.saturating_add(len) {
+        let required = kept_free(reserve, session.is_journal);
+        if space.free >= required.saturating_add(len) {
             return Ok(());
         }
-        let what = if session.is_journal {
+        let consequence = if session.is_journal {
             "even WAL, which may use half of the reserve, is refused"
         } else {
             "new data is refused"
@@ -242,7 +246,7 @@ impl Ingest {
         Err(Error::refused(
             ErrorKind::NoSpace,
             format!(
-                "the store has {} MiB free and a reserve of {} MiB: {what}. Add storage, or free space with \
+                "the store has {} MiB free and a reserve of {} MiB: {consequence}. Add storage, or free space with \
                  `holdfastctl gc --ignore-undo-period`: it reclaims data from failed backups immediately, and \
                  deleted snapshots one day after `holdfastctl snapshot delete`",
                 space.free >> 20,
@@ -263,7 +267,7 @@ impl Ingest {
             PackOutcome::Registered => Ok(false),
             PackOutcome::AlreadyThere => Ok(true),
             PackOutcome::Refused(refusal) => {
-                // Nobody will ever ask for it; what a crash leaves here is removed by gc.
+                // A refused pack is never referenced. If a crash leaves it here, garbage collection removes it.
                 if self.view.pack(announced.pack)?.is_none() {
                     self.store.delete(&ObjectName::pack(&announced.pack)).await?;
                 }
@@ -283,31 +287,31 @@ pub(crate) fn is_in_reserve(free: u64, reserve: u64) -> bool {
     free < reserve.saturating_add(limits::PACK_TARGET as u64)
 }
 
-/// What a session must leave free of a store. WAL may use half of the reserve: a backup can be taken again when there is room,
-/// while a server whose WAL nobody takes fills its own disk and stops.
+/// The bytes that a session must leave free in a store. WAL may use half of the reserve: a backup can be repeated once
+/// there is space, but a server that cannot archive WAL fills its own disk and stops.
 fn kept_free(reserve: u64, is_journal: bool) -> u64 {
     if is_journal { reserve / 2 } else { reserve }
 }
 
-/// Receives a pack to its end, or keeps what came until the line broke.
-async fn take<S>(turn: &Turn<'_>, session: &Session, mut receiving: Receiving, frames: S) -> Result<Received>
+/// Receives a pack to its end. If the connection fails, keeps the received bytes for a later attempt.
+async fn take<S>(guard: &Turn<'_>, session: &Session, mut receiving: Receiving, frames: S) -> Result<Received>
 where
     S: Stream<Item = Result<Bytes>> + Unpin + Send,
 {
-    // A frame is written whole or not at all: the stream alone is waited for.
-    let mut frames = frames.take_until(Box::pin(turn.superseded()));
-    let taken = receiving.take(&mut frames).await;
+    // Only the wait for the next frame is cancelled, so a frame is never partly written.
+    let mut frames = frames.take_until(Box::pin(guard.superseded()));
+    let outcome = receiving.take(&mut frames).await;
     let is_superseded = frames.take_result().is_some();
-    match taken {
+    match outcome {
         Ok(()) if is_superseded => {
-            turn.keep(receiving, session).await;
+            guard.keep(receiving, session).await;
             Err(Error::Unavailable(
                 "a newer upload of the same pack has started".into(),
             ))
         }
         Ok(()) => receiving.finish().await,
         Err(Stopped::Broken(error)) => {
-            turn.keep(receiving, session).await;
+            guard.keep(receiving, session).await;
             Err(error)
         }
         Err(Stopped::Refused(error)) => {

@@ -12,8 +12,8 @@ pub(crate) fn current(view: &CatalogView, vault: VaultId) -> Result<u32> {
     Ok(sealed::newest_epoch(&view.key_objects(vault)?))
 }
 
-/// Refuses data that is encrypted with a key that the catalog lacks, as after the controller was restored from a copy that predates
-/// a rotation. A backup fails, while WAL is retried until the key is back.
+/// Refuses data that is encrypted with a key that the catalog lacks, as after the controller was restored from a copy
+/// that predates a rotation. A backup fails, while WAL is retried until the key is imported.
 pub(crate) fn check(view: &CatalogView, session: &Session, epoch: u32) -> Result<()> {
     if epoch <= FIRST_EPOCH {
         return Ok(());

@@ -1,4 +1,4 @@
-//! The links of nodes, read from their clear headers: how a controller walks a tree without its keys.
+//! Reads the links of nodes from their unencrypted headers, so that a controller can walk a tree without keys.
 
 use crate::{
     error::Result,
@@ -9,61 +9,61 @@ use holdfast_repo::{BlobHeader, Link, Links, blob};
 use holdfast_store::{Store, read_places};
 use std::{collections::HashSet, sync::Arc};
 
-/// Longest header of a node.
+/// Maximum length of a node header.
 const HEADER_MAX: usize = blob::FIXED_LEN + NODE_LINKS_MAX * 32 + NODE_LINKS_MAX / 8 + blob::CRC_LEN;
-/// Nodes read together: bounds what a walker holds to 256 headers, 16 MiB at worst.
+/// Nodes read per batch. Limits a walk to 256 headers in memory, 16 MiB at worst.
 pub const NODES_AT_ONCE: usize = 256;
 
-/// Reads nodes of one vault.
+/// Reads the nodes of one vault.
 #[derive(Clone)]
 pub struct LinkReader {
-    /// Where the packs are.
+    /// The store that holds the packs.
     pub store: Arc<dyn Store>,
-    /// Where the nodes are in them.
+    /// Locates nodes within the packs.
     pub index: Arc<ChunkIndex>,
-    /// Whose.
+    /// The vault that owns the nodes.
     pub vault: VaultId,
 }
 
 impl LinkReader {
-    /// The links of each node, at most [`NODES_AT_ONCE`] of them; none where no blob of it can be read. Of an id with
-    /// several blobs the union of their links: any of them may be the one that a reader ends up with.
+    /// Returns the links of each node, for at most [`NODES_AT_ONCE`] nodes. An entry is `None` if no blob of the node
+    /// is readable. If an ID has several blobs, their links are merged, because a reader may get any of them.
     ///
     /// # Errors
-    /// When the index or the store fails as a whole.
+    /// If the index or the whole store fails.
     pub async fn links(&self, ids: &[ChunkId]) -> Result<Vec<Option<Vec<Link>>>> {
-        let (vault, asked) = (self.vault, ids.to_vec());
+        let (vault, requested) = (self.vault, ids.to_vec());
         let located = self
             .index
-            .blocking(move |index| index.locate(vault, &asked))
+            .blocking(move |index| index.locate(vault, &requested))
             .await?;
-        let mut places = Vec::new();
+        let mut ranges = Vec::new();
         let mut owners = Vec::new();
-        for (at, locations) in located.into_iter().enumerate() {
+        for (position, locations) in located.into_iter().enumerate() {
             for location in locations {
                 let len = location.len.min(HEADER_MAX as u32);
-                places.push(Location { len, ..location });
-                owners.push(at);
+                ranges.push(Location { len, ..location });
+                owners.push(position);
             }
         }
-        let headers = read_places(&*self.store, &places).await?;
+        let headers = read_places(&*self.store, &ranges).await?;
         let mut found: Vec<Option<Vec<Link>>> = vec![None; ids.len()];
-        for ((at, place), bytes) in owners.into_iter().zip(&places).zip(headers) {
+        for ((position, range), bytes) in owners.into_iter().zip(&ranges).zip(headers) {
             let Some(bytes) = bytes else {
-                self.index.suspect(place.pack);
+                self.index.suspect(range.pack);
                 continue;
             };
             match BlobHeader::decode(&bytes) {
-                Ok(header) if header.id == ids[at] && header.kind.is_node() => {
-                    add(&mut found[at], header.links)
+                Ok(header) if header.id == ids[position] && header.kind.is_node() => {
+                    add(&mut found[position], header.links)
                 }
                 Ok(_) => {
-                    self.index.suspect(place.pack);
-                    tracing::error!(pack = %place.pack, id = %ids[at], "the indexed location of a node contains a different blob")
+                    self.index.suspect(range.pack);
+                    tracing::error!(pack = %range.pack, id = %ids[position], "the indexed location of a node contains a different blob")
                 }
                 Err(error) => {
-                    self.index.suspect(place.pack);
-                    tracing::error!(pack = %place.pack, id = %ids[at], %error, "a node header is damaged")
+                    self.index.suspect(range.pack);
+                    tracing::error!(pack = %range.pack, id = %ids[position], %error, "a node header is damaged")
                 }
             }
         }
@@ -75,8 +75,8 @@ fn add(found: &mut Option<Vec<Link>>, links: Links) {
     match found {
         None => *found = Some(links.0),
         Some(known) => {
-            let there: HashSet<Link> = known.iter().copied().collect();
-            known.extend(links.0.into_iter().filter(|link| !there.contains(link)));
+            let seen: HashSet<Link> = known.iter().copied().collect();
+            known.extend(links.0.into_iter().filter(|link| !seen.contains(link)));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What operators ask of the stores: their state, collection of garbage, verification.
+//! The interface for operations on the stores: status, key storage, takeover, garbage collection and verification.
 
 use crate::{
     catalog::Actor,
@@ -11,53 +11,54 @@ use holdfast_core::{Name, RequestId, VaultId};
 use holdfast_proto::v1;
 use std::collections::BTreeMap;
 
-/// The stores and what keeps them in order.
+/// Maintenance operations on the stores.
 #[async_trait::async_trait]
 pub trait Maintenance: Send + Sync {
-    /// Snapshots and pages of journals that the store holds and the catalog does not know.
+    /// The snapshots and journal pages that are in the store but not in the catalog.
     fn unknown_roots(&self) -> UnknownRoots;
     /// The newest key epoch in the store, for the vaults whose catalog record was found to be older.
     fn stored_epochs(&self) -> BTreeMap<VaultId, u32>;
-    /// Every store and its free space.
+    /// The status and free space of every store.
     async fn stores(&self) -> Vec<v1::StoreStatus>;
-    /// Keeps a vault's key object at every store, durably, before the catalog knows it: a key is used
-    /// only once it can be recovered.
+    /// Writes a vault's key object durably to every store, before the catalog records it. A key is used only once it
+    /// can be recovered.
     ///
     /// # Errors
-    /// Those of the stores.
+    /// If a store fails.
     async fn keep_key_object(&self, vault: VaultId, object: &Bytes) -> Result<()>;
     /// Ensures that the primary store holds all of the vault's key objects that the catalog has, by reading them back.
     ///
     /// # Errors
-    /// Those of the store.
+    /// If the store fails.
     async fn store_key_objects(&self, vault: VaultId) -> Result<()>;
-    /// Refuses a new vault under the name of one that waits in the store to be taken over.
+    /// Refuses a new vault whose name belongs to a vault in the store that awaits a takeover.
     ///
     /// # Errors
-    /// `Conflict`; those of the stores.
+    /// `Conflict` if the name is taken, or a store's error.
     async fn check_vault_name(&self, vault: VaultId, name: &Name) -> Result<()>;
-    /// Why keys and copies of the catalog cannot be kept in the stores, if they cannot.
+    /// The error, if keys and catalog backups cannot be written to the stores.
     fn copies_error(&self) -> Option<String>;
-    /// Looks whether a store and the recovery kit would bring everything back, and puts back what the catalog has.
+    /// Checks whether a store and the recovery kit are enough to restore everything, and rewrites the missing objects
+    /// that the catalog has.
     ///
     /// # Errors
-    /// Those of the stores.
+    /// If a store fails.
     async fn check_recovery(&self) -> Result<v1::CheckRecoveryResponse>;
-    /// Takes backups into the catalog that an earlier controller left in the store.
+    /// Imports the backups that an earlier controller left in the store.
     ///
     /// # Errors
-    /// `Conflict` while backups or a collection run.
+    /// `Conflict` while backups or a garbage collection are running.
     async fn take_over(&self, actor: Actor, takeover: Takeover) -> Result<v1::TakeOverResponse>;
-    /// Collects garbage, or says what it would do.
+    /// Collects garbage, or reports what a collection would do.
     ///
     /// # Errors
-    /// `Conflict` while sessions are open or another collection runs.
+    /// `Conflict` while sessions are open or another collection is running.
     async fn gc(
         &self,
         actor: Actor,
         request: Option<RequestId>,
         options: &v1::GcRequest,
     ) -> Result<v1::GcResponse>;
-    /// Checks what the stores hold: findings as they are found, then a summary.
+    /// Verifies the stores' content. Streams findings as they occur, then a summary.
     fn verify(&self, read_data: bool) -> BoxStream<'static, Result<v1::VerifyStoresResponse>>;
 }

@@ -1,4 +1,5 @@
-//! Packs and roots as the catalog knows them: enough to tell a whole copy from a damaged one.
+//! Describes packs and roots by their catalog records, which are enough to tell an intact copy from a damaged one. Also
+//! reads, writes and lists them in stores.
 
 use crate::{
     blocking::blocking,
@@ -18,23 +19,23 @@ use tokio::sync::{Mutex, MutexGuard};
 /// The packs and roots of a store, with their lengths.
 pub(crate) type Inventory = HashMap<ObjectKind, u64>;
 
-/// A pack, or the root of a snapshot or page.
+/// A pack, or the root of a snapshot or journal page.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Object {
     pub kind: ObjectKind,
     pub vault: VaultId,
     pub len: u64,
     pub hash: [u8; 32],
-    /// When the catalog got it.
+    /// When the catalog recorded it.
     pub at: UnixMillis,
-    /// Of packs: by which entry.
+    /// For a pack, the index of the log entry that registered it.
     pub index: Option<u64>,
 }
 
-/// What a store has under an object's name.
+/// The content that a store has under an object's name.
 pub(crate) enum Content {
     Whole(Bytes),
-    /// Empty where it is missing or cannot be read.
+    /// The bytes are empty if the object is missing or unreadable.
     Damaged(Bytes),
 }
 
@@ -52,14 +53,26 @@ impl From<Pack> for Object {
 }
 
 impl From<Snapshot> for Object {
-    fn from(of: Snapshot) -> Self {
-        Self::root(of.vault, of.id, of.root_len, of.root_hash, of.finished_at)
+    fn from(record: Snapshot) -> Self {
+        Self::root(
+            record.vault,
+            record.id,
+            record.root_len,
+            record.root_hash,
+            record.finished_at,
+        )
     }
 }
 
 impl From<JournalPage> for Object {
-    fn from(of: JournalPage) -> Self {
-        Self::root(of.vault, of.id, of.root_len, of.root_hash, of.at)
+    fn from(record: JournalPage) -> Self {
+        Self::root(
+            record.vault,
+            record.id,
+            record.root_len,
+            record.root_hash,
+            record.at,
+        )
     }
 }
 
@@ -75,7 +88,7 @@ impl Object {
         }
     }
 
-    /// None where the catalog has no such object, or not any more.
+    /// Looks up an object. Returns `None` if it is not in the catalog.
     pub fn find(view: &CatalogView, kind: ObjectKind) -> Result<Option<Self>> {
         let found = match kind {
             ObjectKind::Pack(id) => view.pack(id)?.map(Self::from),
@@ -103,7 +116,7 @@ impl Object {
 
     pub fn is_whole(&self, bytes: &[u8]) -> bool {
         match self.kind {
-            // A pack ends with the hash of all before, which is its id.
+            // A pack ends with the hash of all preceding bytes, which is its ID.
             ObjectKind::Pack(_) => bytes
                 .split_last_chunk::<32>()
                 .is_some_and(|(body, end)| *end == self.hash && *blake3::hash(body).as_bytes() == self.hash),
@@ -111,7 +124,8 @@ impl Object {
         }
     }
 
-    /// Fails if the store is unavailable. An object that an available store refuses counts as damaged, since it would not restore.
+    /// Reads and verifies the object. Fails if the store is unavailable. An object that an available store refuses
+    /// counts as damaged, since it would not restore.
     pub async fn read(self, store: &dyn Store) -> Result<Content> {
         let bytes = match store.get(&self.name(), limits::PACK_MAX).await {
             Err(error) if error.is_outage() => {
@@ -130,7 +144,7 @@ impl Object {
     }
 }
 
-/// Writes an object in place of whatever has its name.
+/// Writes an object, replacing any existing one of that name.
 pub(crate) async fn write(store: &dyn Store, kind: ObjectKind, bytes: Bytes) -> Result<()> {
     let mut upload = store.begin_upload().await?;
     upload.write(bytes).await?;
@@ -141,7 +155,7 @@ pub(crate) async fn list(store: &dyn Store) -> Result<Inventory> {
     Ok(list_with_archived(store).await?.0)
 }
 
-/// Also returns the objects that are in an archive tier.
+/// Lists a store's packs and roots, and also returns those that are in an archive tier.
 pub(crate) async fn list_with_archived(store: &dyn Store) -> Result<(Inventory, HashSet<ObjectKind>)> {
     let (mut inventory, mut archived) = (Inventory::new(), HashSet::new());
     for area in [Area::Roots, Area::Packs] {
@@ -164,7 +178,7 @@ pub(crate) async fn list_with_archived(store: &dyn Store) -> Result<(Inventory, 
     Ok((inventory, archived))
 }
 
-/// The newest root of each vault of which the catalog has neither record nor tombstone.
+/// The newest root of each vault for which the catalog has neither a record nor a tombstone.
 pub(crate) fn newest_unknown(
     view: &CatalogView,
     inventory: &Inventory,
@@ -182,50 +196,50 @@ pub(crate) fn newest_unknown(
     Ok(newest)
 }
 
-/// The wanted ones of all roots.
-pub(crate) fn roots(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
-    let mut roots = select(None, |after| view.snapshots(after, limits::LIST_PAGE), &wanted)?;
+/// Returns the catalog's roots that match `filter`.
+pub(crate) fn roots(view: &CatalogView, filter: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
+    let mut roots = select(None, |after| view.snapshots(after, limits::LIST_PAGE), &filter)?;
     roots.extend(select(
         None,
         |after| view.journal_pages(after, limits::LIST_PAGE),
-        &wanted,
+        &filter,
     )?);
     Ok(roots)
 }
 
-/// The wanted ones of a vault's packs that were registered after an entry, youngest first.
+/// Returns the vault's packs that were registered after log index `after` and match `filter`, newest first.
 pub(crate) fn packs(
     view: &CatalogView,
     vault: VaultId,
     after: u64,
-    wanted: impl Fn(&Object) -> bool,
+    filter: impl Fn(&Object) -> bool,
 ) -> Result<Vec<Object>> {
     let from = Some(keys::pack(vault, after, u32::MAX));
     let mut packs = select(
         from,
         |after| view.packs_of(vault, after, limits::LIST_PAGE),
-        wanted,
+        filter,
     )?;
     packs.reverse();
     Ok(packs)
 }
 
-/// The wanted ones of all objects, packs first.
-pub(crate) fn all(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
-    let mut all = select(None, |after| view.packs(after, limits::LIST_PAGE), &wanted)?;
-    all.extend(roots(view, wanted)?);
+/// Returns all the catalog's objects that match `filter`, packs first.
+pub(crate) fn all(view: &CatalogView, filter: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
+    let mut all = select(None, |after| view.packs(after, limits::LIST_PAGE), &filter)?;
+    all.extend(roots(view, filter)?);
     Ok(all)
 }
 
 fn select<T: Into<Object>>(
     mut after: Option<Vec<u8>>,
     page: impl Fn(Option<&[u8]>) -> Result<Page<T>>,
-    wanted: impl Fn(&Object) -> bool,
+    filter: impl Fn(&Object) -> bool,
 ) -> Result<Vec<Object>> {
     let mut found = Vec::new();
     loop {
         let page = page(after.as_deref())?;
-        found.extend(page.items.into_iter().map(Into::into).filter(&wanted));
+        found.extend(page.items.into_iter().map(Into::into).filter(&filter));
         after = page.next;
         if after.is_none() {
             return Ok(found);
@@ -233,7 +247,7 @@ fn select<T: Into<Object>>(
     }
 }
 
-/// Lets one task at a time work on an object.
+/// Striped locks that let only one task at a time work on an object.
 #[derive(Default)]
 pub(crate) struct Locks([Mutex<()>; 32]);
 

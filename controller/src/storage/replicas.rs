@@ -1,8 +1,10 @@
-//! Copies in further stores. Backups arrive in the primary store; a reconciler for each further one copies what policies want there.
+//! Replication to secondary stores. Backups arrive in the primary store, and one reconciler per secondary store copies
+//! the data that policies place there.
 //!
-//! **Architecture invariants.** What a store should hold is read from the catalog, never from the primary store; what it holds is
-//! read from its own listing. Keys are copied before packs, packs before roots, and only bytes whose hash the catalog knows. A copy
-//! is deleted only where the catalog has a tombstone for it or an operator says so. A damaged object is replaced, never removed.
+//! **Architecture invariants.** The desired content of a store is read from the catalog, never from the primary store.
+//! Its actual content is read from its own listing. Keys are copied before packs and packs before roots, and only data
+//! whose hash the catalog knows is copied. A copy is deleted only if the catalog has a tombstone for it or an operator
+//! confirms. A damaged object is replaced, never removed.
 
 mod acknowledge;
 mod backlog;
@@ -49,30 +51,30 @@ use tokio::{sync::Notify, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// Objects in memory for one store at a time.
+/// Maximum number of objects in memory for one store at a time.
 const TRANSFERS: usize = 4;
 
-/// The primary store and all further ones.
+/// The primary store and all secondary stores.
 pub struct Sites {
     catalog: Catalog,
     primary: Arc<dyn Store>,
     replicas: Mutex<Vec<Arc<Replica>>>,
     reloaded: Notify,
-    /// A further store was listed: it may have what the primary one lacks.
+    /// Signalled when a secondary store was listed, because it may have objects that the primary store lacks.
     listed: Notify,
     healing: objects::Locks,
-    /// Objects that the primary store lacks and did not take back, and where they are read instead.
+    /// Objects that could not be repaired in the primary store, and the store from which each is read instead.
     bypassed: Mutex<HashMap<ObjectKind, Arc<Replica>>>,
-    /// Packs of which no whole copy was found, until they are examined.
+    /// Packs of which no intact copy was found, until they are examined.
     suspects: Mutex<HashSet<PackId>>,
-    /// Objects that were replaced from another store since the start.
+    /// Number of objects that were repaired from another store since the start.
     healed: AtomicU64,
-    /// Objects that the primary store lacks, while it is filled again.
+    /// Number of objects per vault that the primary store lacks while it is being refilled.
     to_refill: Mutex<HashMap<VaultId, u64>>,
 }
 
 impl Sites {
-    /// The stores that the catalog knows; none of them is opened yet.
+    /// Loads the secondary stores from the catalog, without opening them.
     ///
     /// # Errors
     /// When the catalog cannot be read.
@@ -93,7 +95,7 @@ impl Sites {
         Ok(Arc::new(sites))
     }
 
-    /// The primary store, whose reads fall over to copies.
+    /// The primary store, wrapped so that failed reads fall back to secondary stores.
     #[must_use]
     pub fn store(self: &Arc<Self>) -> Arc<dyn Store> {
         Arc::new(primary::Primary(Arc::clone(self)))
@@ -104,7 +106,7 @@ impl Sites {
         self.replica(name)?.open().await
     }
 
-    /// Keeps all stores filled until told to stop.
+    /// Runs the reconcilers, the lock renewals and the refill of the primary store until `stop` is cancelled.
     pub async fn run(self: Arc<Self>, verify: Verify, stop: CancellationToken) {
         let reconcile = async {
             loop {
@@ -124,7 +126,7 @@ impl Sites {
         .await;
     }
 
-    /// Follows a change of the stores' documents.
+    /// Reloads the stores' documents from the catalog after a change.
     pub(crate) fn reload(&self) -> Result<()> {
         let mut replicas = self.replicas.lock();
         let (view, mut next) = (self.catalog.view(), Vec::new());
@@ -136,12 +138,12 @@ impl Sites {
                 )
             })?;
             next.push(match replicas.iter().find(|replica| replica.id == record.id) {
-                Some(known) if known.document == document => Arc::clone(known),
-                Some(known) => Arc::new(known.with_document(document)),
+                Some(existing) if existing.document == document => Arc::clone(existing),
+                Some(existing) => Arc::new(existing.with_document(document)),
                 None => Arc::new(Replica::load(&view, record.id, document)?),
             });
         }
-        // Reads try the nearest first.
+        // Reads try the nearest store first.
         next.sort_by_key(|replica| (!replica.document.is_directory(), replica.document.offsite));
         *replicas = next;
         self.reloaded.notify_one();
@@ -164,6 +166,7 @@ impl Sites {
         !self.replicas.lock().is_empty()
     }
 
+    /// Proposes a change to a secondary store's record in the catalog.
     async fn note(&self, change: ReplicaChange) -> Result<()> {
         self.catalog
             .propose(Actor::System, None, Command::Replica(change))

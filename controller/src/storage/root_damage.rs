@@ -1,6 +1,7 @@
 //! Records in the catalog which root objects of snapshots and WAL pages have no intact copy.
 //!
-//! Health and retention act on the record. It is removed when the root is found intact, or with its snapshot or page.
+//! Health checks and retention act on these records. A record is removed when the root is found intact, or together
+//! with its snapshot or page.
 
 use crate::{
     catalog::{Actor, Command, Queries as _},
@@ -11,7 +12,8 @@ use crate::{
 use holdfast_core::{SnapshotId, limits};
 use holdfast_store::Store;
 
-/// Reads the roots of these snapshots or pages and records what changed. `store` repairs from other copies as it reads.
+/// Reads the roots of these snapshots or pages, and records any change in their damage state. `store` repairs from
+/// other copies as it reads.
 ///
 /// # Errors
 /// When the store or the catalog is unavailable.
@@ -52,7 +54,7 @@ pub(crate) async fn suspect(catalog: &Catalog, store: &dyn Store, id: SnapshotId
     }
 }
 
-/// Reads twice, because neither a transient error nor an unavailable store is damage.
+/// Reads the root twice, so that a transient error or an unavailable store is not mistaken for damage.
 async fn is_damaged(store: &dyn Store, root: Object) -> Result<bool> {
     if let Content::Whole(_) = root.read(store).await? {
         return Ok(false);

@@ -1,4 +1,5 @@
-//! The stores of this node as operators see them: free room, key objects, garbage, verification.
+//! Maintenance of this node's stores on behalf of operators: free space, key objects, garbage collection and
+//! verification.
 
 use crate::{
     catalog::{Actor, Queries as _},
@@ -22,24 +23,24 @@ use holdfast_proto::v1;
 use holdfast_store::{Finished, ObjectName, Store, StoreError};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Names tried for a key object before something is wrong.
+/// Maximum number of names tried for a new key object before giving up.
 const KEY_NAMES_TRIED: u32 = 64;
 
-/// What upkeep works on.
+/// Implements `Maintenance` for this node's stores.
 pub struct Upkeep {
     /// The catalog.
     pub catalog: Catalog,
-    /// The store that is served.
+    /// The primary store.
     pub store: Arc<dyn Store>,
-    /// It and the further ones.
+    /// The primary store together with the secondary stores.
     pub sites: Arc<Sites>,
-    /// Its index.
+    /// The primary store's chunk index.
     pub index: Arc<ChunkIndex>,
-    /// Collects garbage.
+    /// The garbage collector.
     pub gc: Gc,
-    /// Keeps keys and copies of the catalog in the store.
+    /// Maintains the key objects and catalog backups in the store.
     pub copies: Arc<Copies>,
-    /// Knows the reserve.
+    /// Provides the size of the store's space reserve.
     pub ingest: Arc<Ingest>,
 }
 
@@ -106,14 +107,21 @@ impl Maintenance for Upkeep {
     }
 
     async fn check_vault_name(&self, vault: VaultId, name: &Name) -> Result<()> {
-        let waiting = self.gc.unknown().vaults;
-        if waiting.is_empty() || waiting.contains(&vault) || self.catalog.view().vault(vault)?.is_some() {
+        let unknown_vaults = self.gc.unknown().vaults;
+        if unknown_vaults.is_empty()
+            || unknown_vaults.contains(&vault)
+            || self.catalog.view().vault(vault)?.is_some()
+        {
             return Ok(());
         }
         for (other, objects) in key_objects_in(&*self.store).await? {
-            let name_in =
+            let signed_name =
                 |object: &Bytes| sealed::newest_keys(&[object], &[sealed::signer(object, other)?], other)?.1;
-            if waiting.contains(&other) && objects.values().filter_map(name_in).any(|signed| signed == *name)
+            if unknown_vaults.contains(&other)
+                && objects
+                    .values()
+                    .filter_map(signed_name)
+                    .any(|signed| signed == *name)
             {
                 return Err(Error::refused(
                     ErrorKind::Conflict,
@@ -136,12 +144,12 @@ impl Maintenance for Upkeep {
     }
 
     async fn take_over(&self, actor: Actor, takeover: Takeover) -> Result<v1::TakeOverResponse> {
-        let taken = self.gc.take_over(actor, takeover).await?;
+        let response = self.gc.take_over(actor, takeover).await?;
         self.copies.update(true).await?;
-        Ok(taken)
+        Ok(response)
     }
 
-    /// A retry runs once more, which finds nothing left to do: the request's id is not needed.
+    /// The request ID is not needed, because a retry just runs again and finds nothing left to do.
     async fn gc(
         &self,
         actor: Actor,

@@ -1,7 +1,8 @@
-//! Verification of what a store holds, without any key: what the catalog counts on is there, whole and genuine.
+//! Verifies a store without any decryption key: every object that the catalog relies on must be present, intact and
+//! authentic.
 //!
-//! Findings are sent as they are found; what is not a finding is an error of the run itself. Damaged packs are noted in the catalog,
-//! so that nothing new relies on them (`verify/damage.rs`).
+//! Findings are streamed as they are discovered. Any other failure is an error of the run itself. Damaged packs are
+//! recorded in the catalog, so that no new backup relies on them (`verify/damage.rs`).
 
 mod affected;
 mod damage;
@@ -26,26 +27,27 @@ use std::{collections::HashSet, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Findings that wait for the network.
+/// Number of findings that are buffered for the client.
 const FINDINGS_READY: usize = 16;
-/// Most affected snapshots named with one finding.
+/// Maximum number of affected snapshots listed in one finding.
 const AFFECTED_MAX: usize = 20;
-/// Longest text of a problem.
+/// Maximum length of a problem description, in characters.
 const PROBLEM_MAX: usize = 500;
 
-/// What a verification works on.
+/// Verifies a store against the catalog.
 #[derive(Clone)]
 pub struct Verify {
-    /// What should be there.
+    /// The catalog, which defines the expected objects.
     pub catalog: Catalog,
-    /// What is there.
+    /// The store to verify.
     pub store: Arc<dyn Store>,
-    /// Where blobs lie, for the snapshots that damage affects.
+    /// The locations of blobs, used to find the snapshots that damage affects.
     pub index: Arc<ChunkIndex>,
 }
 
 impl Verify {
-    /// Checks everything; with `read_data` every byte. The last message is the summary.
+    /// Verifies the store and streams the findings. With `read_data`, every byte is read. The last message is the
+    /// summary.
     #[must_use]
     pub fn run(self, read_data: bool) -> BoxStream<'static, Result<pb::VerifyStoresResponse>> {
         let (sender, receiver) = mpsc::channel(FINDINGS_READY);
@@ -61,7 +63,7 @@ impl Verify {
                 }),
                 Err(error) => Err(error),
             };
-            // Nobody listens any more: nothing is lost.
+            // Sending fails only if the client is gone, so the error can be ignored.
             let _ = sender.send(last).await;
         });
         Box::pin(ReceiverStream::new(receiver))
@@ -77,11 +79,11 @@ impl Verify {
     }
 }
 
-/// Where findings go.
+/// Sends findings to the client and accumulates the summary.
 struct Report {
     sender: mpsc::Sender<Result<pb::VerifyStoresResponse>>,
     summary: pb::VerifySummary,
-    /// Vaults that only the store knows, and that were named.
+    /// Vaults that are in the store but not in the catalog, and that were already reported.
     foreign: HashSet<VaultId>,
 }
 
@@ -108,7 +110,7 @@ impl Report {
     }
 }
 
-/// All findings and the summary of a run, for callers that want them at once.
+/// Collects all findings and the summary of a run.
 ///
 /// # Errors
 /// The first error of the run.

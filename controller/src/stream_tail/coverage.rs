@@ -1,4 +1,4 @@
-//! Which parts of a tail the journal's pages cover, according to the catalog.
+//! Determines from the catalog which parts of a stream tail are already covered by the journal's pages.
 
 use crate::{
     catalog::{
@@ -12,11 +12,12 @@ use holdfast_core::{RANGE_ENTRY_PREFIX, StreamId, StreamRange, coalesce_ranges, 
 use holdfast_postgres::{Generation, Lsn, Segment, SegmentSize, TimelineId};
 use holdfast_repo::tail::TailId;
 
-/// Journal files read at a time.
+/// Number of journal files read at a time.
 const FILES_PER_READ: usize = 64;
 /// Sorts after every hexadecimal digit.
 const AFTER_DIGITS: char = 'g';
 
+/// The stream ranges that a journal has stored or expired, and that its tail therefore no longer needs.
 #[derive(Debug, Default)]
 pub(super) struct Cover {
     /// Coalesced range entries.
@@ -24,41 +25,41 @@ pub(super) struct Cover {
     /// Coalesced WAL segments that are stored or have expired. They have no time.
     segments: Vec<StreamRange>,
     expired: Option<ExpiredRanges>,
-    /// Files whose root is only in the catalog. `recover` would not find them, so they cover nothing yet.
+    /// Ranges of files whose root is only in the catalog. `recover` would not find them, so they cover nothing yet.
     pending: Vec<StreamRange>,
 }
 
 impl Cover {
-    /// Reads the files that touch these ranges.
+    /// Reads the coverage from the journal files that touch these ranges.
     pub(super) fn read(
         view: &CatalogView,
         id: &TailId,
         journal: &Journal,
         ranges: &[StreamRange],
     ) -> Result<Self> {
-        let mut cover = Self {
+        let mut coverage = Self {
             expired: journal.expired,
             ..Self::default()
         };
         let size = segment_size(view, id)?;
         for range in coalesce_ranges(ranges.iter().copied()) {
-            cover.add_entries(view, id, &range)?;
+            coverage.add_entries(view, id, &range)?;
             if let Some(size) = size {
-                cover.add_segments(view, id, &range, size)?;
+                coverage.add_segments(view, id, &range, size)?;
             }
         }
         for pruned in &journal.pruned {
             let span = |name: &str| segment_range(name, size?);
             if let (Some(first), Some(last)) = (span(&pruned.first), span(&pruned.last)) {
-                cover.segments.push(StreamRange {
+                coverage.segments.push(StreamRange {
                     end: last.end,
                     ..first
                 });
             }
         }
-        cover.entries = coalesce_ranges(std::mem::take(&mut cover.entries));
-        cover.segments = coalesce_ranges(std::mem::take(&mut cover.segments));
-        Ok(cover)
+        coverage.entries = coalesce_ranges(std::mem::take(&mut coverage.entries));
+        coverage.segments = coalesce_ranges(std::mem::take(&mut coverage.segments));
+        Ok(coverage)
     }
 
     /// Whether a frame with this range adds nothing to the journal.
@@ -74,7 +75,7 @@ impl Cover {
             || self.segments.iter().any(in_segment)
     }
 
-    /// Whether it may contain some frame of these ranges.
+    /// Whether some frame within these ranges may be covered.
     pub(super) fn may_contain_part_of(&self, ranges: &[StreamRange]) -> bool {
         ranges.iter().any(|range| {
             let mut spans = self.entries.iter().chain(&self.segments);
@@ -87,7 +88,7 @@ impl Cover {
         })
     }
 
-    /// Whether it will grow without a new page.
+    /// Whether the coverage will grow even without a new page.
     pub(super) fn is_pending(&self) -> bool {
         !self.pending.is_empty()
     }
@@ -142,22 +143,28 @@ impl Cover {
     }
 }
 
-/// The bytes of `wanted` that are neither in the journal's files nor in `also`.
+/// The number of bytes of `wanted` that are neither in the journal's files nor in `also`.
 pub(crate) fn missing_bytes(
     view: &CatalogView,
     id: &TailId,
     wanted: &[StreamRange],
     also: &[StreamRange],
 ) -> Result<u64> {
-    let cover = match view.journal_of(&id.source, Generation(id.generation))? {
+    let coverage = match view.journal_of(&id.source, Generation(id.generation))? {
         Some(journal) => Cover::read(view, id, &journal, wanted)?,
         None => Cover::default(),
     };
-    let known = [&cover.entries[..], &cover.segments[..], &cover.pending[..], also].concat();
+    let known = [
+        &coverage.entries[..],
+        &coverage.segments[..],
+        &coverage.pending[..],
+        also,
+    ]
+    .concat();
     let known = coalesce_ranges(known);
     let mut missing = 0_u64;
     for range in coalesce_ranges(wanted.iter().copied()) {
-        if !cover.is_expired(&range) {
+        if !coverage.is_expired(&range) {
             let spans = known.iter().filter(|span| touches(span, &range));
             let present: u64 = spans
                 .map(|span| span.end.min(range.end) - span.start.max(range.start))
@@ -204,7 +211,7 @@ pub(crate) fn segment_range(name: &str, size: SegmentSize) -> Option<StreamRange
     })
 }
 
-/// The size of the journal's WAL segments; none if it has none.
+/// The size of the journal's WAL segments; `None` if it has no segments.
 fn segment_size(view: &CatalogView, id: &TailId) -> Result<Option<SegmentSize>> {
     let mut found = None;
     visit_files(view, id, "", RANGE_ENTRY_PREFIX, |file| {
@@ -253,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_frame_is_covered_only_if_it_adds_neither_bytes_nor_time() {
-        let cover = Cover {
+        let coverage = Cover {
             entries: vec![range(5, 100, 200, 50)],
             segments: vec![range(6, 1000, 2000, 0)],
             expired: Some(ExpiredRanges {
@@ -279,8 +286,8 @@ mod tests {
             (range(2, 5, 11, 20), false),
             (range(7, 0, 100, 50), false),
         ] {
-            assert_eq!(cover.contains(&frame), expected, "{frame:?}");
-            assert!(!expected || cover.may_contain_part_of(&[frame]), "{frame:?}");
+            assert_eq!(coverage.contains(&frame), expected, "{frame:?}");
+            assert!(!expected || coverage.may_contain_part_of(&[frame]), "{frame:?}");
         }
     }
 }

@@ -1,6 +1,8 @@
-//! One tail's file in the store, and its claim in the data directory. Everything here blocks on the disk.
+//! One stream tail's file in the store, and its claim file in the data directory. All operations here block on the
+//! disk.
 //!
-//! The claim shows that a missing file was lost, and that a file whose source is gone may be deleted.
+//! The claim records that the tail belongs to this catalog. It shows that a missing file was lost, and that a file
+//! whose source is gone may be deleted.
 
 use super::state::{TailState, Version, encoded_len};
 use crate::{
@@ -23,14 +25,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The least and the most zeros by which a file grows. A sync of blocks that are already written needs no metadata update.
+/// Minimum and maximum number of zero bytes by which a file is extended. Syncing blocks that were already written needs
+/// no metadata update.
 const PREALLOCATION: (u64, u64) = (64 << 10, 1 << 20);
-/// After a write of this size, the zeros would cost more than they save.
+/// For a write of at least this size, preallocation would cost more than it saves.
 const LARGE_WRITE: u64 = 256 << 10;
 const TEMPORARY_SUFFIX: &str = ".tmp";
 /// A damaged file is kept under this suffix until its tail is deleted.
 const DAMAGED_SUFFIX: &str = ".damaged";
-/// As for the store's objects.
+/// The same mode as the store's objects.
 const FILE_MODE: u32 = 0o640;
 
 /// The header's stamp: tenure, writer, trimmed frames, and whether frames were lost.
@@ -43,24 +46,25 @@ pub(crate) struct Reserve {
     pub divisor: u64,
 }
 
+/// The append-only file of one stream tail, with its cached state.
 pub(crate) struct TailLog {
     id: TailId,
     store: PathBuf,
     path: PathBuf,
     claim_path: PathBuf,
     state: TailState,
-    /// The stamp of the file, and the number of its frames.
+    /// The stamp of the file, and the number of frames in it.
     written: (Stamp, usize),
     /// The length of the file.
     allocated: u64,
-    /// The file may have unsynced data, or the remains of a write after its last frame.
+    /// Whether the file may have unsynced data, or the remains of a write after its last frame.
     must_rewrite: bool,
     /// A file below this version has lost frames.
     required: Version,
 }
 
 impl TailLog {
-    /// A tail without a file.
+    /// Creates a tail that has no file yet.
     pub(super) fn new(id: TailId, store: &Path, claims: &Path) -> Self {
         let name = id.file_name();
         Self {
@@ -80,7 +84,7 @@ impl TailLog {
         &self.state
     }
 
-    /// Takes the state from the disk, and returns the frames before any damage.
+    /// Loads the state from disk, and returns the frames before any damage.
     pub(crate) fn load(&mut self) -> Result<Vec<Frame>> {
         let claim = durable::read(&self.claim_path)?;
         let claim = claim.and_then(|bytes| String::from_utf8(bytes).ok()?.trim().parse().ok());
@@ -90,7 +94,7 @@ impl TailLog {
             file.map_or_else(Default::default, |file| (file.stamp, file.frames, file.len));
         let mut version = version_of(stamp, frames.len());
         if claim.is_none() {
-            // The tenures of another catalog are not comparable with ours.
+            // The tenures of another catalog are not comparable with this catalog's.
             (version.tenure, version.writer) = (0, 0);
             self.required = Version::default();
         }
@@ -111,7 +115,7 @@ impl TailLog {
         Ok(frames)
     }
 
-    /// Syncs what a killed process may have left in the page cache, because its frames now count as held.
+    /// Syncs data that a killed process may have left in the page cache, because its frames now count as stored.
     pub(super) fn sync_found(&self) {
         for path in self.path.ancestors().take(2) {
             if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
@@ -120,7 +124,8 @@ impl TailLog {
         }
     }
 
-    /// Reads and checks the file. If it is damaged, the state says so, and only the frames before the damage are returned.
+    /// Reads and checks the file. If it is damaged, the state records that, and only the frames before the damage are
+    /// returned.
     pub(crate) fn read(&mut self) -> Result<Vec<Frame>> {
         if !self.state.exists {
             return Ok(Vec::new());
@@ -232,8 +237,8 @@ impl TailLog {
         Ok(())
     }
 
-    /// Accepts that a damaged file has lost frames. Keeps those before the damage, or those of another member's outdated copy,
-    /// and marks the tail as incomplete. Changes nothing if the file is intact after all.
+    /// Accepts that a damaged file has lost frames. Keeps the frames before the damage, or those of another member's
+    /// outdated copy, and marks the tail as incomplete. Changes nothing if the file turns out to be intact.
     pub(crate) fn salvage(&mut self, tenure: u64, writer: u64, copy: Option<&[u8]>) -> Result<()> {
         let mut frames = self.read()?;
         if !self.state.is_damaged {
@@ -244,9 +249,9 @@ impl TailLog {
             let file = self.decode_copy(bytes)?;
             (found, frames) = (version_of(file.stamp, file.frames.len()), file.frames);
         }
-        let aside = with_suffix(&self.path, DAMAGED_SUFFIX);
-        durable::remove(&aside)?;
-        if let Err(error) = fs::hard_link(&self.path, &aside) {
+        let damaged_path = with_suffix(&self.path, DAMAGED_SUFFIX);
+        durable::remove(&damaged_path)?;
+        if let Err(error) = fs::hard_link(&self.path, &damaged_path) {
             tracing::debug!(%error, "cannot keep a damaged stream tail");
         }
         self.write(
@@ -327,7 +332,7 @@ impl TailLog {
         Ok(file)
     }
 
-    /// None if the file is missing, unreadable, or not this tail's.
+    /// Reads and decodes the file. Returns `None` if it is missing, unreadable, or belongs to another tail.
     fn decode(&self) -> Result<Option<TailFile>> {
         let read = File::open(&self.path).and_then(|file| {
             let limit = limits::STREAM_TAIL_MAX as u64 + 1;
@@ -347,7 +352,8 @@ impl TailLog {
         }
     }
 
-    /// The file, if frames can be written at its end. It is opened for each append, which detects a deleted or truncated one.
+    /// Opens the file if frames can be appended to it. It is reopened for each append, which detects deletion or
+    /// truncation.
     fn open_unchanged(&self) -> Option<File> {
         if self.must_rewrite || self.state.is_incomplete {
             return None;
@@ -396,7 +402,8 @@ impl TailLog {
         Ok(())
     }
 
-    /// An empty mount point must not be taken for a store that has lost its files.
+    /// Checks that the store is mounted, so that an empty mount point is not mistaken for a store that has lost its
+    /// files.
     fn check_mounted(&self) -> Result<()> {
         if self.store.join(MARKER).exists() {
             return Ok(());
@@ -436,7 +443,7 @@ fn version_of([tenure, writer, trimmed, _]: Stamp, count: usize) -> Version {
     }
 }
 
-/// Names can contain dots, so the suffix is not an extension.
+/// Appends a suffix to a path. Names can contain dots, so the suffix cannot be set as an extension.
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
@@ -445,18 +452,18 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Replaces a file durably. Leaves no temporary file on a full disk.
 fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
-    let aside = with_suffix(path, TEMPORARY_SUFFIX);
-    durable::remove(&aside)?;
+    let temp_path = with_suffix(path, TEMPORARY_SUFFIX);
+    durable::remove(&temp_path)?;
     let created = File::options()
         .write(true)
         .create_new(true)
         .mode(FILE_MODE)
-        .open(&aside);
+        .open(&temp_path);
     if let Err(error) = created.and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_data())) {
-        let _ = durable::remove(&aside);
-        return Err(Error::io("write", &aside, error));
+        let _ = durable::remove(&temp_path);
+        return Err(Error::io("write", &temp_path, error));
     }
-    durable::rename_durably(&aside, path)
+    durable::rename_durably(&temp_path, path)
 }
 
 #[cfg(test)]

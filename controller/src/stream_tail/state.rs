@@ -1,10 +1,10 @@
-//! What a controller knows about a tail without reading its file.
+//! The in-memory state of a stream tail, which is available without reading its file.
 
 use holdfast_core::{StreamId, StreamRange, UnixMillis, limits};
 use holdfast_repo::{stream::Frame, tail::TAIL_FRAME_OVERHEAD};
 use serde::{Deserialize, Serialize};
 
-/// Most contiguous parts of one tail. A tail that has this many is full.
+/// Maximum number of contiguous ranges in one tail. A tail that has this many is full.
 pub(crate) const RANGES_MAX: usize = 4096;
 
 /// Consecutive frames of one stream.
@@ -23,7 +23,7 @@ pub struct TailRange {
 }
 
 impl TailRange {
-    /// The same without the first time.
+    /// Converts to a `StreamRange`, dropping `first_time`.
     #[must_use]
     pub const fn range(&self) -> StreamRange {
         StreamRange {
@@ -35,7 +35,7 @@ impl TailRange {
     }
 }
 
-/// A tail, for health checks and `status`.
+/// A summary of a stream tail, for health checks and `status`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TailSummary {
     /// Its contiguous parts, in the order in which they were appended.
@@ -50,7 +50,8 @@ pub struct TailSummary {
     pub problem: Option<String>,
 }
 
-/// Orders the copies of a tail: a copy has every acknowledged frame of each lower one, unless a page covers that frame.
+/// Orders the copies of a tail. A copy has every acknowledged frame of any lower version, unless a page covers that
+/// frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Version {
     /// The tenure in which the tail was last opened.
@@ -63,9 +64,10 @@ pub(crate) struct Version {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct TailState {
-    /// It has a file, or should have one.
+    /// Whether the tail has a file, or should have one.
     pub exists: bool,
-    /// When its source was created. None until the catalog knows the source, as in a store that is being taken over.
+    /// The creation time of the tail's source. `None` until the catalog knows the source, as in a store that is being
+    /// taken over.
     pub claim: Option<UnixMillis>,
     pub version: Version,
     /// The file has lost frames, and has not been repaired yet.
@@ -78,7 +80,7 @@ pub(crate) struct TailState {
 }
 
 impl TailState {
-    /// Whether the file is intact and at least that recent.
+    /// Whether the file is intact and at least as recent as `version`.
     pub(crate) fn has(&self, version: Version) -> bool {
         self.exists && !self.is_damaged && self.version >= version
     }
@@ -117,7 +119,7 @@ impl TailState {
     }
 }
 
-/// The bytes that these frames take in a file.
+/// The number of bytes that these frames occupy in a file.
 pub(crate) fn encoded_len(frames: &[Frame]) -> u64 {
     let lens = frames
         .iter()

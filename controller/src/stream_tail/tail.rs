@@ -1,4 +1,4 @@
-//! One tail as tasks share it: its locks, its last known state, and its writer.
+//! A stream tail as shared between tasks: its locks, its last known state, and its writer.
 
 use super::{
     file::TailLog,
@@ -99,7 +99,8 @@ impl Tail {
         })
     }
 
-    /// Makes that agent the writer, and fences the previous one.
+    /// Makes `agent` the writer, and fences the previous one. With `keeps_other`, it fails instead if another agent is
+    /// still writing.
     pub(crate) fn take_writer(self: &Arc<Self>, agent: &Name, keeps_other: bool) -> Result<WriterSlot> {
         let mut writer = self.writer.lock();
         if let Some((other, fenced)) = writer.as_ref() {

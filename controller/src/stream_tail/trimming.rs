@@ -1,4 +1,4 @@
-//! Trims, checks and deletes this controller's tails. Each member does so by its own catalog.
+//! Trims, checks and deletes this controller's stream tails. Each member does so based on its own catalog.
 
 use super::{StreamTails, coverage::Cover, file::TailLog, state::TailRange, tail::Tail};
 use crate::{
@@ -22,12 +22,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How often a file is read even without a new page, to detect damage while other members still have a copy.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Changes when a journal gains or loses a file.
+/// A fingerprint of a journal, which changes when the journal gains or loses a file.
 type Progress = (u64, u64, Option<ExpiredRanges>);
 
-/// What the last pass found for a tail.
+/// The result of the last trimming pass over a tail.
 struct Seen {
-    /// The journal as far as it was used for trimming.
+    /// The journal's fingerprint when the tail was last trimmed.
     progress: Option<Progress>,
     read_at: Instant,
     has_failed: bool,
@@ -43,30 +43,31 @@ impl Seen {
     }
 }
 
-/// Runs for the life of the process. `is_complete` returns whether the store has every page that the catalog lists.
+/// Trims the tails for the life of the process. `is_complete` returns whether the store has every page that the catalog
+/// lists.
 pub(crate) async fn keep_trimmed(
     tails: &StreamTails,
     view: &CatalogView,
     is_complete: impl Fn() -> bool + Sync,
 ) {
-    let mut seen: BTreeMap<TailId, Seen> = BTreeMap::new();
+    let mut passes: BTreeMap<TailId, Seen> = BTreeMap::new();
     loop {
         let _ = timeout(INTERVAL, tails.wake.notified()).await;
         for tail in tails.all() {
-            let seen = seen.entry(tail.id.clone()).or_insert_with(Seen::new);
+            let passes = passes.entry(tail.id.clone()).or_insert_with(Seen::new);
             let outcome = match is_needed(&tail, view).await {
-                Ok(true) => trim(tails, &tail, view, &is_complete, seen).await,
+                Ok(true) => trim(tails, &tail, view, &is_complete, passes).await,
                 outcome => outcome.map(drop),
             };
             if let Err(error) = &outcome
-                && !seen.has_failed
+                && !passes.has_failed
             {
                 tracing::warn!(source = %tail.id.source, %error, "cannot trim a stream tail; will retry");
             }
-            seen.has_failed = outcome.is_err();
+            passes.has_failed = outcome.is_err();
         }
         tails.forget_unused();
-        seen.retain(|id, _| tails.get(id).is_some());
+        passes.retain(|id, _| tails.get(id).is_some());
     }
 }
 
@@ -131,31 +132,31 @@ async fn trim(
     tail: &Arc<Tail>,
     view: &CatalogView,
     is_complete: &(impl Fn() -> bool + Sync),
-    seen: &mut Seen,
+    last_pass: &mut Seen,
 ) -> Result<()> {
     let Some(journal) = journal(view, &tail.id)? else {
         return Ok(());
     };
     let progress = Some((journal.next_page, journal.files, journal.expired));
-    let is_due = seen.read_at.elapsed() > CHECK_INTERVAL;
-    if (seen.progress == progress && !is_due) || !is_complete() {
+    let is_due = last_pass.read_at.elapsed() > CHECK_INTERVAL;
+    if (last_pass.progress == progress && !is_due) || !is_complete() {
         return Ok(());
     }
     let ranges: Vec<_> = tail.state().ranges.iter().map(TailRange::range).collect();
     let (view, id, wanted) = (view.clone(), tail.id.clone(), ranges.clone());
-    let cover = blocking(move || Cover::read(&view, &id, &journal, &wanted)).await?;
-    // Again after the pages were read, so that it applies to them.
+    let coverage = blocking(move || Cover::read(&view, &id, &journal, &wanted)).await?;
+    // Check again after reading the pages, so that the result applies to them.
     if !is_complete() {
         return Ok(());
     }
-    let is_pending = cover.is_pending();
-    if is_due || cover.may_contain_part_of(&ranges) {
+    let is_pending = coverage.is_pending();
+    if is_due || coverage.may_contain_part_of(&ranges) {
         let _memory = tails.internal.take(tail.bytes()).await?;
-        tail.with_log(move |log| log.trim(|frame| cover.contains(frame)))
+        tail.with_log(move |log| log.trim(|frame| coverage.contains(frame)))
             .await?;
-        seen.read_at = Instant::now();
+        last_pass.read_at = Instant::now();
     }
-    seen.progress = progress.filter(|_| !is_pending);
+    last_pass.progress = progress.filter(|_| !is_pending);
     Ok(())
 }
 

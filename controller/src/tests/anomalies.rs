@@ -1,4 +1,4 @@
-//! Anomalies: how they are recorded, resolved and accepted.
+//! Tests of how anomalies are recorded, resolved and accepted.
 
 use super::*;
 use crate::anomalies::{holds_journal, incidents, unaccepted};

@@ -1,4 +1,4 @@
-//! Verdicts and retention over histories of backups, failures and policy changes.
+//! Tests of protection verdicts and retention over sequences of backups, failures and policy changes.
 
 mod histories;
 
@@ -19,7 +19,7 @@ use crate::{
 
 const HOUR: u64 = 3_600_000;
 const DAILY: &str = r#""schedule":"0 1 * * *""#;
-/// Files on the second of two disks.
+/// The number of files on the second of two disks.
 const PHOTOS: u64 = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ enum Run {
     Failed,
 }
 
-/// One source with policy `p`. A database has the second member `web2`.
+/// A catalog with one source that has policy `p`. A database source has `web2` as its second member.
 struct Scene {
     world: World,
     is_database: bool,
@@ -43,16 +43,16 @@ impl Scene {
     fn new(is_database: bool, policy: &str) -> Self {
         let mut world = World::new();
         join(&mut world, "web2", VAULT);
-        let mut scene = Self {
+        let mut scenario = Self {
             world,
             is_database,
             is_mounted: true,
             copies: Copies::Complete,
             jobs: 0,
         };
-        scene.policy(policy);
-        scene.assign(PolicyChange::Is(name("p")));
-        scene
+        scenario.policy(policy);
+        scenario.assign(PolicyChange::Is(name("p")));
+        scenario
     }
 
     fn policy(&mut self, settings: &str) {
@@ -102,8 +102,8 @@ impl Scene {
         self.world.elapsed = hours * HOUR;
         self.world.ok(Command::Tick { free: None });
         let policies = Policies::read(&self.world.kv).unwrap();
-        let outlook = outlook(&self.world.kv, &policies, &self.source(), self.world.time).unwrap();
-        if let Some(deadline) = outlook.and_then(|outlook| outlook.deadline_to_fix) {
+        let forecast = outlook(&self.world.kv, &policies, &self.source(), self.world.time).unwrap();
+        if let Some(deadline) = forecast.and_then(|forecast| forecast.deadline_to_fix) {
             self.world.ok(Command::FixDeadline {
                 source: source(),
                 deadline,
@@ -182,12 +182,12 @@ impl Scene {
             counted: kv.counted_time().unwrap(),
         };
         let policies = Policies::read(kv).unwrap();
-        let plan = retention(kv, &source(), policies.get(&name("p")).unwrap(), now).unwrap();
-        // The catalog refuses a plan that would delete the last complete snapshot.
+        let decision = retention(kv, &source(), policies.get(&name("p")).unwrap(), now).unwrap();
+        // The catalog refuses a retention decision that would delete the last complete snapshot.
         self.world.system(Command::DeleteByPolicy {
             source: source(),
-            snapshots: plan.going().map(|snapshot| snapshot.id).collect(),
-            history: plan.history,
+            snapshots: decision.going().map(|snapshot| snapshot.id).collect(),
+            history: decision.history,
             undo_ms: HOUR,
         });
     }
@@ -236,10 +236,10 @@ fn only_a_restorable_snapshot_protects() {
         (true, Run::Complete, Protected),
         (true, Run::Partial, AtRisk),
     ] {
-        let mut scene = Scene::new(is_database, DAILY);
-        assert_eq!(scene.state(), Pending);
-        scene.back_up(run, 0);
-        assert_eq!(scene.state(), expected, "{is_database} {run:?}");
+        let mut scenario = Scene::new(is_database, DAILY);
+        assert_eq!(scenario.state(), Pending);
+        scenario.back_up(run, 0);
+        assert_eq!(scenario.state(), expected, "{is_database} {run:?}");
     }
 }
 
@@ -270,7 +270,7 @@ fn an_edit_that_may_add_data_needs_a_backup() {
         limits: HostLimits::default(),
         policy: PolicyChange::Keep,
     };
-    let mut scene = Scene::new(false, DAILY);
+    let mut scenario = Scene::new(false, DAILY);
     for (edit, expected) in [
         (files(&["*.log"], false), Protected),
         (files(&["*.log", "!a.log"], false), Pending),
@@ -282,10 +282,10 @@ fn an_edit_that_may_add_data_needs_a_backup() {
         (other("redis", "{}", r#"{"limits":{}}"#), Protected),
         (other("redis", r#"{"instance":"b"}"#, "{}"), Pending),
     ] {
-        scene.back_up(Run::Complete, 0);
-        assert_eq!(scene.state(), Protected);
-        scene.world.ok(edit.clone());
-        assert_eq!(scene.state(), expected, "{edit:?}");
+        scenario.back_up(Run::Complete, 0);
+        assert_eq!(scenario.state(), Protected);
+        scenario.world.ok(edit.clone());
+        assert_eq!(scenario.state(), expected, "{edit:?}");
     }
 }
 
@@ -319,156 +319,156 @@ fn a_takeover_resolves_no_problem() {
 
 #[test]
 fn only_a_backup_ends_lateness() {
-    let mut scene = Scene::new(false, DAILY);
-    scene.back_up(Run::Complete, 1);
-    scene.pass(31);
-    scene.policy(r#""schedule":"@yearly""#);
-    assert_eq!(scene.state(), AtRisk);
+    let mut scenario = Scene::new(false, DAILY);
+    scenario.back_up(Run::Complete, 1);
+    scenario.pass(31);
+    scenario.policy(r#""schedule":"@yearly""#);
+    assert_eq!(scenario.state(), AtRisk);
     for change in [PolicyChange::Is(name("standard")), PolicyChange::None] {
-        scene.assign(change);
-        assert_eq!(scene.state(), AtRisk);
+        scenario.assign(change);
+        assert_eq!(scenario.state(), AtRisk);
     }
-    scene.back_up(Run::Complete, 0);
-    assert_eq!(scene.state(), Manual);
+    scenario.back_up(Run::Complete, 0);
+    assert_eq!(scenario.state(), Manual);
 }
 
 #[test]
 fn a_changed_schedule_gets_time_for_one_run() {
-    let mut scene = Scene::new(false, DAILY);
-    scene.back_up(Run::Complete, 1);
-    scene.pass(12);
-    scene.policy(r#""schedule":"0 3 * * *""#);
-    scene.pass(15);
-    assert_eq!(scene.state(), Pending);
-    scene.policy(r#""schedule":"0 2 * * *""#);
-    scene.pass(6);
-    assert_eq!(scene.state(), AtRisk);
+    let mut scenario = Scene::new(false, DAILY);
+    scenario.back_up(Run::Complete, 1);
+    scenario.pass(12);
+    scenario.policy(r#""schedule":"0 3 * * *""#);
+    scenario.pass(15);
+    assert_eq!(scenario.state(), Pending);
+    scenario.policy(r#""schedule":"0 2 * * *""#);
+    scenario.pass(6);
+    assert_eq!(scenario.state(), AtRisk);
 }
 
 #[test]
 fn a_follower_needs_a_predecessor_that_can_run() {
-    let mut scene = Scene::new(false, r#""run_after":"web1/dump""#);
-    scene.back_up(Run::Complete, 0);
-    assert_eq!(scene.state(), AtRisk);
+    let mut scenario = Scene::new(false, r#""run_after":"web1/dump""#);
+    scenario.back_up(Run::Complete, 0);
+    assert_eq!(scenario.state(), AtRisk);
     for (policy, expected) in [
         (PolicyChange::None, Manual),
         (PolicyChange::Is(name("p")), AtRisk),
         (PolicyChange::Is(name("standard")), Protected),
     ] {
-        scene.put("web1/dump".parse().unwrap(), &[], policy);
-        assert_eq!(scene.state(), expected);
+        scenario.put("web1/dump".parse().unwrap(), &[], policy);
+        assert_eq!(scenario.state(), expected);
     }
-    scene.pass(48);
-    assert_eq!(scene.state(), AtRisk);
+    scenario.pass(48);
+    assert_eq!(scenario.state(), AtRisk);
 }
 
 #[test]
 fn a_source_lives_while_any_member_does() {
-    let mut scene = Scene::new(true, DAILY);
-    scene.delete_first_host();
-    scene.back_up(Run::Complete, 0);
-    assert_eq!(scene.state(), Protected);
-    scene.pass(2000);
-    assert_eq!(scene.state(), AtRisk);
-    scene.put(source(), &[], PolicyChange::Keep);
-    assert_eq!(scene.state(), Retired);
-    let kept = scene.world.kv.retirement(&source()).unwrap().unwrap();
-    assert_eq!(kept.until, scene.world.time + 1000 * HOUR);
+    let mut scenario = Scene::new(true, DAILY);
+    scenario.delete_first_host();
+    scenario.back_up(Run::Complete, 0);
+    assert_eq!(scenario.state(), Protected);
+    scenario.pass(2000);
+    assert_eq!(scenario.state(), AtRisk);
+    scenario.put(source(), &[], PolicyChange::Keep);
+    assert_eq!(scenario.state(), Retired);
+    let retirement = scenario.world.kv.retirement(&source()).unwrap().unwrap();
+    assert_eq!(retirement.until, scenario.world.time + 1000 * HOUR);
 }
 
 #[test]
 fn a_waiting_backup_moves_to_another_member() {
-    let mut scene = Scene::new(true, DAILY);
-    let (job, _) = scene.queue().unwrap();
-    let to = |agent, attempt| Command::MoveJob {
+    let mut scenario = Scene::new(true, DAILY);
+    let (job, _) = scenario.queue().unwrap();
+    let move_to = |agent, attempt| Command::MoveJob {
         job,
         attempt,
         agent: name(agent),
     };
-    let world = &mut scene.world;
-    world.refused(ErrorKind::Conflict, to("stranger", 1));
-    world.ok(to("web2", 1));
+    let world = &mut scenario.world;
+    world.refused(ErrorKind::Conflict, move_to("stranger", 1));
+    world.ok(move_to("web2", 1));
     let queued = |agent| world.kv.active_jobs(Some(&name(agent))).unwrap().len();
     assert_eq!(["web1", "web2"].map(queued), [0, 1]);
     world.refused(ErrorKind::Conflict, Command::StartJob { job, attempt: 1 });
     world.ok(Command::StartJob { job, attempt: 2 });
-    world.refused(ErrorKind::Conflict, to("web1", 2));
+    world.refused(ErrorKind::Conflict, move_to("web1", 2));
 }
 
 #[test]
 fn a_scheduled_backup_waits_for_its_window() {
-    let mut scene = Scene::new(false, r#""window":"00:00-03:00""#);
-    let (job, _) = scene.queue().unwrap();
-    let job = scene.world.kv.job(job).unwrap().unwrap();
-    let waits = |hour| waits_for_window(&scene.world.kv, &job, hour * HOUR).unwrap();
+    let mut scenario = Scene::new(false, r#""window":"00:00-03:00""#);
+    let (job, _) = scenario.queue().unwrap();
+    let job = scenario.world.kv.job(job).unwrap().unwrap();
+    let waits = |hour| waits_for_window(&scenario.world.kv, &job, hour * HOUR).unwrap();
     assert_eq!([1, 11, 25].map(waits), [false, true, false]);
 }
 
 #[test]
 fn the_last_copy_of_an_unmounted_disk_is_retained_until_the_loss_is_accepted() {
     for first in [Run::Complete, Run::Partial] {
-        let mut scene = Scene::new(false, &format!(r#"{DAILY},"keep":{{"last":2}}"#));
-        let has_photos = |scene: &Scene| {
-            scene
+        let mut scenario = Scene::new(false, &format!(r#"{DAILY},"keep":{{"last":2}}"#));
+        let has_photos = |scenario: &Scene| {
+            scenario
                 .snapshots()
                 .iter()
                 .any(|snapshot| snapshot.stats.files > PHOTOS)
         };
-        scene.back_up(first, 0);
+        scenario.back_up(first, 0);
         for _ in 0..10 {
-            scene.back_up(Run::Unmounted, 24);
-            scene.apply_retention();
-            assert_eq!((scene.state(), has_photos(&scene)), (AtRisk, true));
+            scenario.back_up(Run::Unmounted, 24);
+            scenario.apply_retention();
+            assert_eq!((scenario.state(), has_photos(&scenario)), (AtRisk, true));
         }
-        scene.world.ok(Command::AcceptChange { source: source() });
-        scene.back_up(Run::Unmounted, 24);
-        scene.apply_retention();
-        assert_eq!((scene.state(), has_photos(&scene)), (Protected, false));
+        scenario.world.ok(Command::AcceptChange { source: source() });
+        scenario.back_up(Run::Unmounted, 24);
+        scenario.apply_retention();
+        assert_eq!((scenario.state(), has_photos(&scenario)), (Protected, false));
     }
 }
 
 #[test]
 fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_an_intact_one() {
-    let mut scene = Scene::new(true, &format!(r#"{DAILY},"keep":{{"last":1,"at_least":1}}"#));
-    scene.back_up(Run::Complete, 0);
-    scene.back_up(Run::Complete, 48);
-    assert_eq!(scene.state(), Protected);
-    let mut newest = scene.snapshots().remove(0);
+    let mut scenario = Scene::new(true, &format!(r#"{DAILY},"keep":{{"last":1,"at_least":1}}"#));
+    scenario.back_up(Run::Complete, 0);
+    scenario.back_up(Run::Complete, 48);
+    assert_eq!(scenario.state(), Protected);
+    let mut newest = scenario.snapshots().remove(0);
     let test = serde_json::json!({
         "job": newest.job, "snapshot": newest.id, "agent": "web1", "verdict": "failed", "at": 0, "duration_ms": 0,
         "recovered": null, "databases": 0, "tables": 0, "rows": 0, "findings": 1, "not_run": [],
     });
     newest.last_test = serde_json::from_value(test).unwrap();
-    let mut txn = Txn::new(&scene.world.kv);
+    let mut txn = Txn::new(&scenario.world.kv);
     txn.put(crate::catalog::keys::snapshot(newest.id), &newest)
         .unwrap();
-    let (changes, hash) = txn.finish(scene.world.hash).unwrap();
-    scene.world.kv.write(changes);
-    scene.world.hash = hash;
-    scene.apply_retention();
-    assert_eq!((scene.state(), scene.snapshots().len()), (AtRisk, 2));
-    scene.back_up(Run::Complete, 24);
-    scene.apply_retention();
-    assert_eq!((scene.state(), scene.snapshots().len()), (Protected, 1));
+    let (changes, hash) = txn.finish(scenario.world.hash).unwrap();
+    scenario.world.kv.write(changes);
+    scenario.world.hash = hash;
+    scenario.apply_retention();
+    assert_eq!((scenario.state(), scenario.snapshots().len()), (AtRisk, 2));
+    scenario.back_up(Run::Complete, 24);
+    scenario.apply_retention();
+    assert_eq!((scenario.state(), scenario.snapshots().len()), (Protected, 1));
 }
 
 #[test]
 fn on_change_snapshots_expire_and_displace_no_scheduled_one() {
     for manual in [false, true] {
-        let mut scene = Scene::new(false, &format!(r#""keep":{{"last":3,"manual":{manual}}}"#));
+        let mut scenario = Scene::new(false, &format!(r#""keep":{{"last":3,"manual":{manual}}}"#));
         for _ in 0..4 {
-            scene.back_up(Run::Complete, 1);
+            scenario.back_up(Run::Complete, 1);
         }
         for n in 10..120 {
-            let (world, job) = (&mut scene.world, JobId([n; 16]));
+            let (world, job) = (&mut scenario.world, JobId([n; 16]));
             world.propose(Actor::Agent(name("web1")), None, create_job(n));
             world.ok(Command::StartJob { job, attempt: 1 });
             world.ok(open(n, 1));
             world.ok(commit(SessionId(job.0), world.index, world.index));
             world.ok(finish(job, JobState::Succeeded));
         }
-        scene.apply_retention();
-        let kept: Vec<u8> = scene
+        scenario.apply_retention();
+        let kept: Vec<u8> = scenario
             .snapshots()
             .iter()
             .map(|snapshot| snapshot.id.0[0])
@@ -479,30 +479,30 @@ fn on_change_snapshots_expire_and_displace_no_scheduled_one() {
 
 #[test]
 fn a_backup_counts_for_the_day_on_which_it_started() {
-    let mut scene = Scene::new(false, r#""keep":{"daily":5}"#);
-    scene.pass(23);
+    let mut scenario = Scene::new(false, r#""keep":{"daily":5}"#);
+    scenario.pass(23);
     for hours in [1, 0, 1, 0, 1, 0] {
-        scene.back_up(Run::Complete, hours);
-        scene.pass(24 - hours);
+        scenario.back_up(Run::Complete, hours);
+        scenario.pass(24 - hours);
     }
-    scene.apply_retention();
-    assert_eq!(scene.snapshots().len(), 5);
+    scenario.apply_retention();
+    assert_eq!(scenario.snapshots().len(), 5);
 }
 
 #[test]
 fn returning_to_the_built_in_policy_counts_as_an_assignment() {
-    let mut scene = Scene::new(false, DAILY);
-    scene.assign(PolicyChange::Is(name("standard")));
-    scene.world.ok(Command::PutPolicy {
+    let mut scenario = Scene::new(false, DAILY);
+    scenario.assign(PolicyChange::Is(name("standard")));
+    scenario.world.ok(Command::PutPolicy {
         name: name("standard"),
         document: "{}".into(),
         time_zone: "UTC".into(),
     });
-    scene.pass(5);
-    assert_eq!(scene.state(), AtRisk, "the document is invalid");
-    scene.world.ok(Command::DeletePolicy {
+    scenario.pass(5);
+    assert_eq!(scenario.state(), AtRisk, "the document is invalid");
+    scenario.world.ok(Command::DeletePolicy {
         name: name("standard"),
     });
-    let plan = scene.world.kv.source_plan(&source()).unwrap().unwrap();
-    assert_eq!(plan.assigned_at, scene.world.time);
+    let plan = scenario.world.kv.source_plan(&source()).unwrap().unwrap();
+    assert_eq!(plan.assigned_at, scenario.world.time);
 }

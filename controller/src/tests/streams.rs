@@ -1,4 +1,5 @@
-//! Journals with streams: their level, their entries, their retention and the deletion of their sources.
+//! Tests of journals with streams: the required cluster level, range entries, retention, and the deletion of their
+//! sources.
 
 use super::*;
 use crate::{
@@ -63,7 +64,7 @@ fn open_journal(n: u64, system_id: u64) -> Command {
     }
 }
 
-/// The name of the entry with the bytes from `10 * n` on.
+/// Returns the name of the range entry that starts at offset `10 * n`.
 fn entry(n: u64) -> String {
     let range = StreamRange {
         stream: StreamId(1),
@@ -76,7 +77,7 @@ fn entry(n: u64) -> String {
 
 /// Operations on the journal of the test source.
 trait StreamWorld {
-    /// A world whose source was created by this command, and so has the standard policy.
+    /// A catalog whose source was created by `put`, and therefore has the standard policy.
     fn with_source(put: Command) -> Self;
     fn followed(&self) -> Source;
     fn stream_journal(&self) -> Journal;
@@ -193,7 +194,7 @@ fn level_1_refuses_streams_until_the_cluster_is_upgraded() {
     world.ok(Command::Roster(RosterChange::Upgrade { level: 1 }));
     world.ok(put_postgres(Some(Streaming::Sync)));
     assert!(world.followed().is_followed());
-    // Released controllers support level 2, and do not know anomalies.
+    // Released controllers support level 2, which has no anomaly detection.
     assert!(!crate::catalog::level::detects_anomalies(&world.kv).unwrap());
     world.ok(Command::Roster(RosterChange::Upgrade { level: 3 }));
     assert!(crate::catalog::level::detects_anomalies(&world.kv).unwrap());
@@ -205,7 +206,7 @@ fn range_entries_of_postgres_are_no_evidence_of_archiving() {
     world.append_file(7, SEGMENT);
     let archived_at = world.time;
     world.pass_days(1);
-    // The second has other content under the same name, and comes from an agent whose server is down.
+    // The second append has different content under the same name, and comes from an agent whose server is down.
     world.append_file(7, &entry(0));
     world.append_file(0, &entry(0));
     let journal = world.stream_journal();
@@ -275,7 +276,7 @@ fn a_continuous_source_records_positions_and_can_stop_being_followed() {
     world.ok(put_spec("redis", None));
     assert!(!world.followed().is_followed());
     world.append_file(0, &entry(1));
-    // The only snapshot keeps its stream, however old both are.
+    // The stream after the only snapshot is retained, however old both are.
     world.pass_days(100);
     world.append_file(0, &entry(2));
     assert!(world.expire_ranges().is_empty());

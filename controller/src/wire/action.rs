@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_proto::v1::{self, action_work, step_requirement::Work};
 
-/// An action for a job offer.
+/// Converts an action to the work of a job offer.
 ///
 /// # Errors
 /// If the catalog cannot be read.

@@ -1,4 +1,5 @@
-//! Restores of whole PostgreSQL backups on the wire. What agents say is cut to bounds: it is kept in the catalog.
+//! Wire conversions for restores of physical PostgreSQL backups. Agents' reports are truncated, because they are stored
+//! in the catalog.
 
 use super::{
     id, invalid,
@@ -15,13 +16,14 @@ use crate::{
 use holdfast_core::limits::LISTED_PROBLEMS_MAX;
 use holdfast_proto::v1;
 
-/// Longest path or text of a report, in characters: places of tablespaces are shorter.
+/// Maximum length of a path or text in a report, in characters. Tablespace locations are shorter than this.
 const TEXT_MAX: usize = 1024;
 
-/// What to restore, out of a request.
+/// Parses a restore specification from a request.
 ///
 /// # Errors
-/// `Invalid` when the target is relative, the snapshot's id malformed, or the recovery without an aim.
+/// `Invalid` when the target is relative, the snapshot ID is malformed, or PostgreSQL recovery is requested without a
+/// target.
 pub fn cluster_restore_spec(wire: Option<v1::ClusterRestoreSpec>) -> Result<ClusterRestoreSpec> {
     let v1::ClusterRestoreSpec {
         snapshot,
@@ -52,7 +54,7 @@ pub fn cluster_restore_spec(wire: Option<v1::ClusterRestoreSpec>) -> Result<Clus
     })
 }
 
-/// What to restore, for the wire.
+/// Converts a restore specification to its wire message.
 #[must_use]
 pub fn wire_cluster_restore(spec: &ClusterRestoreSpec) -> v1::ClusterRestoreSpec {
     let ClusterRestoreSpec {
@@ -81,7 +83,7 @@ pub fn wire_cluster_restore(spec: &ClusterRestoreSpec) -> v1::ClusterRestoreSpec
     }
 }
 
-/// A report as an agent says it, cut to bounds.
+/// Converts an agent's report, truncating its texts and lists.
 #[must_use]
 pub fn cluster_report(wire: v1::ClusterReport) -> ClusterReport {
     let v1::ClusterReport {
@@ -117,11 +119,11 @@ pub fn cluster_report(wire: v1::ClusterReport) -> ClusterReport {
         server: server.map(
             |v1::StartedServer {
                  state,
-                 recovered: at,
+                 recovered: recovery_end,
                  log,
              }| StartedServer {
                 state: short(state),
-                recovered: at.map(recovered),
+                recovered: recovery_end.map(recovered),
                 log: short(log),
             },
         ),
@@ -160,11 +162,11 @@ fn short(text: String) -> String {
     text_max(text, TEXT_MAX)
 }
 
-fn listed<T, U>(all: Vec<T>, each: impl FnMut(T) -> U) -> Vec<U> {
-    all.into_iter().take(LISTED_PROBLEMS_MAX).map(each).collect()
+fn listed<T, U>(items: Vec<T>, convert: impl FnMut(T) -> U) -> Vec<U> {
+    items.into_iter().take(LISTED_PROBLEMS_MAX).map(convert).collect()
 }
 
-/// A report for the wire.
+/// Converts a report to its wire message.
 #[must_use]
 pub fn wire_cluster_report(report: &ClusterReport) -> v1::ClusterReport {
     let ClusterReport {

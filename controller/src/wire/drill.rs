@@ -1,10 +1,10 @@
-//! The restore job of a drill on the wire.
+//! Wire conversion for the restore job of a drill.
 
 use super::test_restore::wire_recovery;
 use crate::catalog::model::DrillRestoreSpec;
 use holdfast_proto::v1;
 
-/// The work of a job offer.
+/// Converts a drill's restore specification to the work of a job offer.
 #[must_use]
 pub fn wire_drill_restore(spec: &DrillRestoreSpec) -> v1::DrillRestoreWork {
     let DrillRestoreSpec {

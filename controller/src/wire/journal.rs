@@ -3,7 +3,7 @@
 use crate::catalog::{Queries, model::Journal};
 use holdfast_proto::v1 as pb;
 
-/// A journal for the wire.
+/// Converts a journal to its wire message.
 pub(crate) fn journal_to_wire(journal: &Journal) -> pb::Journal {
     let Journal {
         system_id,

@@ -7,7 +7,7 @@ use crate::{
 };
 use holdfast_proto::v1;
 
-/// Longest settings, options or target in bytes. Every job offer carries them.
+/// Maximum length of the settings, options or target, in bytes. Every job offer carries them.
 const TEXT_MAX: usize = 16 * 1024;
 
 /// Validates a source's settings.
@@ -35,7 +35,7 @@ pub fn opaque_spec(wire: v1::SourceSpec) -> Result<SourceSpec> {
     })
 }
 
-/// A source's settings for the wire.
+/// Converts a source's settings to their wire message.
 #[must_use]
 pub fn wire_opaque_spec(spec: &SourceSpec) -> v1::SourceSpec {
     v1::SourceSpec {
@@ -72,7 +72,7 @@ pub fn source_restore_spec(wire: v1::SourceRestoreSpec) -> Result<SourceRestoreS
     })
 }
 
-/// A restore request for the wire.
+/// Converts a restore request to its wire message.
 #[must_use]
 pub fn wire_source_restore(spec: &SourceRestoreSpec) -> v1::SourceRestoreSpec {
     let SourceRestoreSpec {

@@ -1,11 +1,11 @@
-//! Controllers' addresses and keys on the wire.
+//! Wire conversions for controllers' addresses and keys.
 
 use super::invalid;
 use crate::{catalog::model::Peer, error::Result};
 use holdfast_net::address::with_port;
 use holdfast_proto::v1;
 
-/// A DNS name and a port.
+/// Maximum length of an address: a DNS name and a port.
 const ADDRESS_LEN_MAX: usize = 262;
 
 /// Validates a controller's description.
@@ -26,7 +26,7 @@ pub fn peer(wire: v1::PeerInfo) -> Result<Peer> {
     })
 }
 
-/// A controller for the wire.
+/// Converts a controller's description to its wire message.
 #[must_use]
 pub fn wire_peer(Peer { id, address, key }: Peer) -> v1::PeerInfo {
     v1::PeerInfo {

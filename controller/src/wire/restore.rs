@@ -1,4 +1,4 @@
-//! Restores of files, from and to the wire.
+//! Wire conversions for file restores.
 
 use super::{id, invalid};
 use crate::{
@@ -7,13 +7,13 @@ use crate::{
 };
 use holdfast_proto::v1;
 
-/// As long as the other paths of a restore may be.
+/// Maximum length of the prefix to strip; the same as for the other paths of a restore.
 const PREFIX_MAX: usize = 4096;
 
-/// What to restore, out of a request.
+/// Parses a restore specification from a request.
 ///
 /// # Errors
-/// `Invalid` when the target is relative or the snapshot's id malformed.
+/// `Invalid` when the target is relative or the snapshot ID is malformed.
 pub fn restore_spec(wire: Option<v1::RestoreSpec>) -> Result<RestoreSpec> {
     let v1::RestoreSpec {
         snapshot,
@@ -28,7 +28,7 @@ pub fn restore_spec(wire: Option<v1::RestoreSpec>) -> Result<RestoreSpec> {
     }
     if options
         .as_ref()
-        .is_some_and(|asked| asked.strip_prefix.len() > PREFIX_MAX)
+        .is_some_and(|requested| requested.strip_prefix.len() > PREFIX_MAX)
     {
         return Err(invalid(format!(
             "the prefix to strip is longer than {PREFIX_MAX} bytes"
@@ -40,18 +40,18 @@ pub fn restore_spec(wire: Option<v1::RestoreSpec>) -> Result<RestoreSpec> {
         paths,
         in_place,
         numeric_owner,
-        options: options.map(|asked| RestoreOptions {
-            dry_run: asked.dry_run,
-            keep_newer: asked.keep_newer,
-            only_missing: asked.only_missing,
-            overwrite: asked.overwrite,
-            no_space_check: asked.no_space_check,
-            strip_prefix: asked.strip_prefix,
+        options: options.map(|requested| RestoreOptions {
+            dry_run: requested.dry_run,
+            keep_newer: requested.keep_newer,
+            only_missing: requested.only_missing,
+            overwrite: requested.overwrite,
+            no_space_check: requested.no_space_check,
+            strip_prefix: requested.strip_prefix,
         }),
     })
 }
 
-/// What to restore, for the wire.
+/// Converts a restore specification to its wire message.
 #[must_use]
 pub fn wire_restore(spec: &RestoreSpec) -> v1::RestoreSpec {
     let RestoreSpec {
@@ -68,13 +68,13 @@ pub fn wire_restore(spec: &RestoreSpec) -> v1::RestoreSpec {
         paths,
         in_place,
         numeric_owner,
-        options: options.map(|asked| v1::RestoreOptions {
-            dry_run: asked.dry_run,
-            keep_newer: asked.keep_newer,
-            only_missing: asked.only_missing,
-            overwrite: asked.overwrite,
-            no_space_check: asked.no_space_check,
-            strip_prefix: asked.strip_prefix,
+        options: options.map(|requested| v1::RestoreOptions {
+            dry_run: requested.dry_run,
+            keep_newer: requested.keep_newer,
+            only_missing: requested.only_missing,
+            overwrite: requested.overwrite,
+            no_space_check: requested.no_space_check,
+            strip_prefix: requested.strip_prefix,
         }),
     }
 }

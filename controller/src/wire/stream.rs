@@ -8,7 +8,7 @@ use crate::{
 use holdfast_core::StreamId;
 use holdfast_proto::v1;
 
-/// A position from a request.
+/// Reads a position from a request.
 #[must_use]
 pub fn stream_position(wire: v1::StreamPosition) -> StreamPosition {
     let v1::StreamPosition { stream, offset } = wire;
@@ -18,7 +18,7 @@ pub fn stream_position(wire: v1::StreamPosition) -> StreamPosition {
     }
 }
 
-/// A position for the wire.
+/// Converts a position to its wire message.
 #[must_use]
 pub fn wire_position(position: StreamPosition) -> v1::StreamPosition {
     let StreamPosition { stream, offset } = position;
@@ -28,7 +28,7 @@ pub fn wire_position(position: StreamPosition) -> v1::StreamPosition {
     }
 }
 
-/// The expired part of a journal for the wire.
+/// Converts the expired part of a journal to its wire message.
 #[must_use]
 pub fn wire_expired(expired: ExpiredRanges) -> v1::ExpiredRanges {
     v1::ExpiredRanges {

@@ -1,4 +1,4 @@
-//! Test restores on the wire. What agents say is cut to bounds: it is kept in the catalog.
+//! Wire conversions for test restores. Agents' reports are truncated, because they are stored in the catalog.
 
 use super::{id, invalid, text_max};
 use crate::{
@@ -9,21 +9,21 @@ use crate::{
 };
 use holdfast_proto::v1;
 
-/// Most checks of one report: more than there are.
+/// Maximum number of checks in one report; more than currently exist.
 const CHECKS_MAX: usize = 16;
-/// Most tables whose rows are listed.
+/// Maximum number of tables whose row counts are listed.
 const TABLES_MAX: usize = 16;
-/// Most notes.
+/// Maximum number of notes.
 const NOTES_MAX: usize = 8;
-/// Longest text of a check or note, in characters.
+/// Maximum length of the text of a check or note, in characters.
 const TEXT_MAX: usize = 400;
-/// Longest name of a table with its schema, or of anything else with a name, in characters.
+/// Maximum length of a schema-qualified table name, or of any other name, in characters.
 const NAME_MAX: usize = 132;
 
-/// What to try, out of a request.
+/// Parses a test restore specification from a request.
 ///
 /// # Errors
-/// `Invalid` when the snapshot's id is malformed.
+/// `Invalid` when the snapshot ID is malformed.
 pub fn test_restore_spec(snapshot: &[u8], recovery: Option<v1::RecoverySpec>) -> Result<TestRestoreSpec> {
     Ok(TestRestoreSpec {
         snapshot: id(snapshot)?,
@@ -31,7 +31,7 @@ pub fn test_restore_spec(snapshot: &[u8], recovery: Option<v1::RecoverySpec>) ->
     })
 }
 
-/// What a recovery aims at, out of a request.
+/// Parses a PostgreSQL recovery target from a request.
 pub(super) fn recovery_spec(wire: v1::RecoverySpec) -> Result<RecoverySpec> {
     let v1::RecoverySpec {
         target,
@@ -48,7 +48,7 @@ pub(super) fn recovery_spec(wire: v1::RecoverySpec) -> Result<RecoverySpec> {
     })
 }
 
-/// What to try, for the wire.
+/// Converts a test restore specification to its wire message.
 #[must_use]
 pub fn wire_test_restore(spec: &TestRestoreSpec) -> v1::TestRestoreWork {
     let TestRestoreSpec { snapshot, recovery } = spec.clone();
@@ -59,7 +59,7 @@ pub fn wire_test_restore(spec: &TestRestoreSpec) -> v1::TestRestoreWork {
     }
 }
 
-/// What a recovery aims at, for the wire.
+/// Converts a PostgreSQL recovery target to its wire message.
 pub(super) fn wire_recovery(recovery: RecoverySpec) -> v1::RecoverySpec {
     let RecoverySpec {
         target,
@@ -73,7 +73,7 @@ pub(super) fn wire_recovery(recovery: RecoverySpec) -> v1::RecoverySpec {
     }
 }
 
-/// A report as an agent says it; none without a verdict that is known.
+/// Converts an agent's report, truncating its texts and lists. Returns `None` if the verdict is unknown.
 #[must_use]
 pub fn test_report(wire: v1::TestReport) -> Option<TestReport> {
     let v1::TestReport {
@@ -92,8 +92,8 @@ pub fn test_report(wire: v1::TestReport) -> Option<TestReport> {
         server_version,
         notes,
     } = wire;
-    let short = |text: String| text_max(text, TEXT_MAX);
-    let named = |text: String| text_max(text, NAME_MAX);
+    let truncate_text = |text: String| text_max(text, TEXT_MAX);
+    let truncate_name = |text: String| text_max(text, NAME_MAX);
     Some(TestReport {
         verdict: Verdict::from_wire(&verdict)?,
         recovered: recovered.map(self::recovered),
@@ -101,9 +101,9 @@ pub fn test_report(wire: v1::TestReport) -> Option<TestReport> {
             .into_iter()
             .take(CHECKS_MAX)
             .map(|check| TestCheck {
-                name: named(check.name),
-                state: named(check.state),
-                detail: short(check.detail),
+                name: truncate_name(check.name),
+                state: truncate_name(check.state),
+                detail: truncate_text(check.detail),
             })
             .collect(),
         databases,
@@ -113,8 +113,8 @@ pub fn test_report(wire: v1::TestReport) -> Option<TestReport> {
             .into_iter()
             .take(TABLES_MAX)
             .map(|found| TableRows {
-                database: named(found.database),
-                table: named(found.table),
+                database: truncate_name(found.database),
+                table: truncate_name(found.table),
                 rows: found.rows,
             })
             .collect(),
@@ -123,12 +123,12 @@ pub fn test_report(wire: v1::TestReport) -> Option<TestReport> {
         restore_ms,
         recover_ms,
         check_ms,
-        server_version: named(server_version),
-        notes: notes.into_iter().take(NOTES_MAX).map(short).collect(),
+        server_version: truncate_name(server_version),
+        notes: notes.into_iter().take(NOTES_MAX).map(truncate_text).collect(),
     })
 }
 
-/// Where a recovery ended, as an agent says it.
+/// Converts an agent's report of where PostgreSQL recovery ended, truncating its texts.
 pub(super) fn recovered(wire: v1::Recovered) -> Recovered {
     let v1::Recovered {
         lsn,
@@ -144,7 +144,7 @@ pub(super) fn recovered(wire: v1::Recovered) -> Recovered {
     }
 }
 
-/// A report for the wire.
+/// Converts a report to its wire message.
 #[must_use]
 pub fn wire_test_report(report: &TestReport) -> v1::TestReport {
     let TestReport {
@@ -197,7 +197,7 @@ pub fn wire_test_report(report: &TestReport) -> v1::TestReport {
     }
 }
 
-/// What is remembered of a test restore, for the wire.
+/// Converts the stored summary of a test restore to its wire message.
 #[must_use]
 pub fn wire_test_summary(summary: &TestSummary) -> v1::TestSummary {
     let TestSummary {
@@ -230,7 +230,7 @@ pub fn wire_test_summary(summary: &TestSummary) -> v1::TestSummary {
     }
 }
 
-/// Where a recovery ended, for the wire.
+/// Converts the point at which PostgreSQL recovery ended to its wire message.
 pub(super) fn wire_recovered(recovered: Recovered) -> v1::Recovered {
     let Recovered {
         lsn,

@@ -1,4 +1,4 @@
-//! Tells an agent which sources to follow, and bounds its reports about them.
+//! Sends an agent the list of sources to stream continuously, and limits the size of its reports about them.
 
 use crate::{error::Result, jobs::Hub, raft::Catalog};
 use holdfast_core::{Name, limits::PROBLEM_TEXT_MAX};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// The pause before a list that could not be read or sent is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Most warnings, most problems and most gaps that are kept of one report.
+/// Maximum number of warnings, and of problems, kept from one report. `GAPS_MAX` limits the gaps.
 const TEXTS_MAX: usize = 8;
 const GAPS_MAX: usize = 32;
 

@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// How often [`OnChange::send_sources`] is called.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// The least time between a backup and the next one that a change starts.
+/// Minimum time between a backup and the next one that a change starts.
 const BACKUP_INTERVAL_MS: u64 = 60_000;
 
 /// The state of one control stream.

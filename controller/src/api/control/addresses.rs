@@ -1,4 +1,4 @@
-//! Where controllers are, as agents and command lines are told.
+//! Adds and removes the controller addresses that are advertised to agents and clients.
 
 use super::{Control, request_id_of};
 use crate::{

@@ -17,7 +17,7 @@ use holdfast_net::signed_file::{Format, sign};
 use holdfast_proto::v1;
 use holdfast_recovery::{DrillBackup, RecoveryPlan, RunKind};
 
-/// The most drills in one response.
+/// Maximum number of drills in one response.
 const LISTED_MAX: usize = 1000;
 
 impl Control {
@@ -55,7 +55,7 @@ impl Control {
         })?;
         let plan = RecoveryPlan::from_json(&record.document)
             .and_then(|plan| plan.check_drill().map(|()| plan))
-            .map_err(|why| invalid(format!("plan {name}: {why}")))?;
+            .map_err(|error| invalid(format!("plan {name}: {error}")))?;
         let known = view.recovery_run(run)?;
         if known.is_none_or(|known| known.plan.name != name || known.kind != RunKind::Drill) {
             let run = new_run(&self.surroundings(&view), run, plan, target)?;

@@ -24,7 +24,7 @@ use holdfast_policy::{GroupDocument, STANDARD};
 use holdfast_proto::v1;
 use std::collections::{BTreeMap, btree_map::Entry};
 
-/// Longest document of a group, in bytes.
+/// Maximum size of a group document, in bytes.
 const DOCUMENT_MAX: usize = 16 * 1024;
 
 impl Control {
@@ -116,16 +116,16 @@ impl Control {
             let read = |after: Option<&[u8]>, limit: usize| view.list::<GroupRun>(&prefix, after, limit);
             let page = visible_page(after.as_deref(), limit, read, is_listed)?;
             let (next, mut runs) = (next_of(&page), Vec::new());
-            let mut plans: BTreeMap<Name, Option<GroupRetention>> = BTreeMap::new();
+            let mut retentions: BTreeMap<Name, Option<GroupRetention>> = BTreeMap::new();
             for run in page.items {
-                let plan = match plans.entry(run.group.clone()) {
+                let retention = match retentions.entry(run.group.clone()) {
                     Entry::Occupied(known) => known.into_mut(),
                     Entry::Vacant(new) if request.explain_retention => {
                         new.insert(self.retention_of_group(&view, &run.group)?)
                     }
                     Entry::Vacant(new) => new.insert(None),
                 };
-                runs.push(wire_run(view.inspect_group_run(run)?, plan.as_ref()));
+                runs.push(wire_run(view.inspect_group_run(run)?, retention.as_ref()));
             }
             Ok(v1::ListGroupRunsResponse { runs, next })
         })?;
@@ -138,7 +138,8 @@ impl Control {
         Ok(answer)
     }
 
-    /// None for a deleted group, whose runs do not expire.
+    /// Computes the retention decisions for a group's runs. Returns `None` for a deleted group, whose runs do not
+    /// expire.
     fn retention_of_group(&self, view: &CatalogView, name: &Name) -> Result<Option<GroupRetention>> {
         let Some(group) = view.group(name)? else {
             return Ok(None);
@@ -177,9 +178,9 @@ fn spec_of(document: String) -> Result<GroupSpec> {
 }
 
 fn wire_group(view: &CatalogView, policies: &Policies, group: &Group, now: UnixMillis) -> Result<v1::Group> {
-    let outlook = group_outlook(view, policies, group, now)?;
-    let state = match (&outlook.good, outlook.next) {
-        _ if outlook.shortfall.is_some() || outlook.obstacle.is_some() => Protection::AtRisk,
+    let forecast = group_outlook(view, policies, group, now)?;
+    let state = match (&forecast.good, forecast.next) {
+        _ if forecast.shortfall.is_some() || forecast.obstacle.is_some() => Protection::AtRisk,
         (None, _) => Protection::Pending,
         (Some(_), None) => Protection::Manual,
         (Some(_), Some(_)) => Protection::Protected,
@@ -192,19 +193,19 @@ fn wire_group(view: &CatalogView, policies: &Policies, group: &Group, now: UnixM
         policy: spec.policy.as_ref().map(ToString::to_string).unwrap_or_default(),
         max_spread_ms: spec.max_spread_ms,
         state: state.as_str().into(),
-        next_at: outlook.next.map_or(0, |run| run.begins),
-        recovery_point: outlook.good.map_or(0, |run| run.started_at),
+        next_at: forecast.next.map_or(0, |run| run.begins),
+        recovery_point: forecast.good.map_or(0, |run| run.started_at),
         running: group.active_run.as_ref().map_or(0, |run| run.number),
-        problems: [outlook.obstacle, outlook.shortfall, outlook.setback]
+        problems: [forecast.obstacle, forecast.shortfall, forecast.setback]
             .into_iter()
             .flatten()
             .collect(),
     })
 }
 
-fn wire_run(found: InspectedRun, plan: Option<&GroupRetention>) -> v1::GroupRun {
+fn wire_run(found: InspectedRun, retention: Option<&GroupRetention>) -> v1::GroupRun {
     let (id, run) = (found.run.id(), found.run);
-    let planned = plan.and_then(|plan| plan.runs.iter().find(|(other, _)| *other == id));
+    let decision = retention.and_then(|retention| retention.runs.iter().find(|(other, _)| *other == id));
     let members = run.members.into_iter().map(|member| v1::GroupRunMember {
         source: Some(wire_ref(&member.source)),
         job: member
@@ -229,7 +230,7 @@ fn wire_run(found: InspectedRun, plan: Option<&GroupRetention>) -> v1::GroupRun 
         started_at: run.started_at,
         finished_at: run.finished_at,
         members: members.collect(),
-        retained_by: planned.map(|(_, reasons)| reasons.clone()).unwrap_or_default(),
-        expires: planned.is_some_and(|(_, reasons)| reasons.is_empty()),
+        retained_by: decision.map(|(_, reasons)| reasons.clone()).unwrap_or_default(),
+        expires: decision.is_some_and(|(_, reasons)| reasons.is_empty()),
     }
 }

@@ -1,4 +1,4 @@
-//! Jobs: asking for them, watching them, cancelling them.
+//! The calls that create, watch and cancel jobs.
 
 use super::{Control, request_id_of, unexpected};
 use crate::{
@@ -16,7 +16,7 @@ use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
 use holdfast_proto::v1;
 use std::time::Duration;
 
-/// A watcher hears of its job at least this often, even while nothing changes.
+/// A watching client receives an update at least this often, even if nothing changes.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(30);
 
 impl Control {
@@ -60,7 +60,7 @@ impl Control {
         })
     }
 
-    /// The source's own agent; while that or its server is away, a member.
+    /// Selects the agent for a backup: the source's own, or a member while that agent or its server is offline.
     async fn who_backs_up(&self, name: &SourceRef) -> Result<Name> {
         let source = self.catalog.read().await?.source(name)?;
         let connected = source
@@ -69,7 +69,8 @@ impl Control {
         Ok(connected.unwrap_or(&name.agent).clone())
     }
 
-    /// The source's own agent, or a connected member while that one is offline.
+    /// Selects the agent for a check or test restore: the source's own, or a connected member while that agent is
+    /// offline.
     async fn who_checks(&self, name: &SourceRef) -> Result<Name> {
         let source = self.catalog.read().await?.source(name)?;
         let connected = source
@@ -199,8 +200,8 @@ impl Control {
         })
     }
 
-    /// Refuses an agent that could not read a snapshot, and says what to do instead.
-    async fn require_keys(&self, agent: &Name, snapshot: &Snapshot, instead: &str) -> Result<()> {
+    /// Fails if the agent does not have the keys of the snapshot's vault. The error suggests `alternative`.
+    async fn require_keys(&self, agent: &Name, snapshot: &Snapshot, alternative: &str) -> Result<()> {
         let view = self.catalog.read().await?;
         let host = view.agent(agent)?;
         let host = host.ok_or_else(|| {
@@ -217,7 +218,7 @@ impl Control {
         Err(Error::refused(
             ErrorKind::Denied,
             format!(
-                "agent {agent} does not have the keys of this snapshot's vault; {instead}, or add a host to that \
+                "agent {agent} does not have the keys of this snapshot's vault; {alternative}, or add a host to that \
                  vault: holdfastctl token create NAME --vault {vault}"
             ),
         ))
@@ -270,7 +271,7 @@ impl Control {
         }
     }
 
-    /// The job now and after every change, until it is over.
+    /// Streams the job's current state and every change to it, until the job finishes.
     pub(super) async fn watch(
         &self,
         actor: &Actor,
@@ -300,7 +301,7 @@ impl Control {
     }
 }
 
-/// One client that watches one job.
+/// The state of one client's watch on a job.
 struct Watch {
     control: Control,
     job: JobId,
@@ -319,9 +320,9 @@ impl Watch {
             self.applied.borrow_and_update();
             self.progress.borrow_and_update();
             match self.look() {
-                Ok(now) if self.last.as_ref() != Some(&now) => {
-                    self.last = Some(now.clone());
-                    return Some(Ok(now));
+                Ok(state) if self.last.as_ref() != Some(&state) => {
+                    self.last = Some(state.clone());
+                    return Some(Ok(state));
                 }
                 Ok(_) => {}
                 Err(error) => {

@@ -1,4 +1,4 @@
-//! Journals as operators see them: their files, how far they recover, and their reset.
+//! The calls that list a journal's files and recoverable range, and that reset a journal.
 
 use super::{
     Control,
@@ -23,11 +23,11 @@ impl Control {
     ) -> Result<v1::ListJournalResponse> {
         let name = self.source_for(&actor, request.source.as_ref())?;
         let (after, limit) = (after_of(&request.after)?, limit_of(request.limit));
-        let tails = match after {
+        let spools = match after {
             None => spools::ask(&self.catalog.read().await?, &*self.fleet, &name, None).await?,
             Some(_) => Vec::new(),
         };
-        // Of a moment after the agents answered: what they say is gone from there has come here.
+        // Read the catalog after the agents have answered, so that it contains every file that has left their spools.
         let view = self.catalog.read().await?;
         let source = view.source(&name)?.ok_or_else(|| {
             Error::refused(
@@ -41,7 +41,7 @@ impl Control {
         let mut answer = v1::ListJournalResponse {
             next: next_of(&page),
             files: page.items.into_iter().map(file_to_wire).collect(),
-            tails: if generation == current { tails } else { Vec::new() },
+            tails: if generation == current { spools } else { Vec::new() },
             current_generation: current.0,
             // Read after the files, so that a range that is missing from them is reported as expired.
             expired: view

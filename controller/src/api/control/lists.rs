@@ -1,4 +1,4 @@
-//! Lists of what the catalog holds, a page at a time.
+//! The calls that list agents, sources, snapshots, jobs and audit records, and their pagination helpers.
 
 use super::Control;
 use crate::{
@@ -18,10 +18,10 @@ use holdfast_proto::v1;
 use prost::Message;
 use std::collections::{BTreeMap, btree_map::Entry};
 
-/// Longest answer with more than one row.
+/// Maximum encoded size of a response that has more than one row.
 const ANSWER_MAX: usize = limits::MESSAGE_MAX / 2;
 
-/// A page token, as the catalog gave it.
+/// Decodes a page token into the catalog key after which to continue.
 pub(super) fn after_of(token: &str) -> Result<Option<Vec<u8>>> {
     if token.is_empty() {
         return Ok(None);
@@ -31,10 +31,12 @@ pub(super) fn after_of(token: &str) -> Result<Option<Vec<u8>>> {
         .map_err(|_| invalid("`after` is not a page token from an earlier response"))
 }
 
+/// Encodes the token of the next page. It is empty on the last page.
 pub(super) fn next_of<T>(page: &Page<T>) -> String {
     page.next.as_deref().map(hex::encode).unwrap_or_default()
 }
 
+/// Returns the page size for a requested limit, where 0 selects the maximum.
 pub(super) fn limit_of(limit: u32) -> usize {
     match limit as usize {
         0 => limits::LIST_PAGE,
@@ -42,7 +44,7 @@ pub(super) fn limit_of(limit: u32) -> usize {
     }
 }
 
-/// A page of at most `limit` rows, and fewer where they are so long that clients would not take the answer.
+/// Builds a page of at most `limit` rows. Halves the limit while the response would be too large for clients.
 pub(super) fn fitting<M: Message>(mut limit: usize, page: impl Fn(usize) -> Result<M>) -> Result<M> {
     loop {
         let answer = page(limit)?;
@@ -210,14 +212,14 @@ impl Control {
     }
 }
 
-/// Snapshots for the wire, with everything that a client needs to select one.
+/// Converts snapshots to wire format, including the findings that a client needs to select one.
 fn with_findings<'s>(
     view: &CatalogView,
     snapshots: impl IntoIterator<Item = &'s Snapshot>,
 ) -> Result<Vec<v1::Snapshot>> {
-    let (mut of_sources, mut all) = (BTreeMap::new(), Vec::new());
+    let (mut facts_by_source, mut all) = (BTreeMap::new(), Vec::new());
     for snapshot in snapshots {
-        let facts = match of_sources.entry(&snapshot.source) {
+        let facts = match facts_by_source.entry(&snapshot.source) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(Facts::read(view, &snapshot.source)?),
         };
@@ -253,8 +255,8 @@ mod tests {
                 next: String::new(),
             })
         };
-        for (asked, expected) in [(limits::LIST_PAGE, 7), (4, 4), (1, 1)] {
-            assert_eq!(fitting(asked, page).unwrap().sources.len(), expected);
+        for (requested, expected) in [(limits::LIST_PAGE, 7), (4, 4), (1, 1)] {
+            assert_eq!(fitting(requested, page).unwrap().sources.len(), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Policies, and what they want: the next runs, and which snapshots stay.
+//! The calls for policies, schedules, retention and holds, and those that test notification channels and list duties.
 
 use super::{
     Control,
@@ -25,12 +25,12 @@ use holdfast_policy::{Policy, Schedule};
 use holdfast_proto::v1;
 use std::collections::BTreeMap;
 
-/// In the place of a policy's name: no policy.
+/// The reserved policy name that means "no policy".
 const NONE: &str = "none";
-/// Runs of a source that are shown, and the most that are.
+/// The default and the maximum number of upcoming runs listed for a source.
 const RUNS: (usize, usize) = (5, 100);
 
-/// What a source's document says of its policy.
+/// Parses the `policy` field of a source document.
 pub(super) fn change_of(policy: &str) -> Result<PolicyChange> {
     Ok(match policy {
         "" => PolicyChange::Standard,
@@ -227,10 +227,10 @@ impl Control {
                 ..v1::ScheduledSource::default()
             });
         };
-        let table = outlook.timetable();
+        let timetable = outlook.timetable();
         let interval = outlook.adapted.as_ref().map(|(interval, _)| interval);
         let next = outlook.run.map(|run| {
-            let following = table.following(&name.to_string(), &run, runs - 1);
+            let following = timetable.following(&name.to_string(), &run, runs - 1);
             std::iter::once(run.begins).chain(following).collect()
         });
         let waits_for = if outlook.is_due(now) {
@@ -253,7 +253,7 @@ impl Control {
         Ok(v1::ScheduledSource {
             source: Some(wire_ref(name)),
             policy: outlook.plan.policy.to_string(),
-            time_zone: table.zone().iana_name().unwrap_or("UTC").to_owned(),
+            time_zone: timetable.zone().iana_name().unwrap_or("UTC").to_owned(),
             next: next.unwrap_or_default(),
             waits_for: waits_for.unwrap_or_default(),
             failures: outlook.plan.failures,
@@ -324,12 +324,12 @@ impl Control {
             ));
         };
         let plan = retention(&view, &name, policy, self.catalog.both_clocks()?)?;
-        let snapshots = plan.fates.into_iter().map(|fate| v1::PlannedSnapshot {
-            snapshot: fate.snapshot.id.as_bytes().to_vec().into(),
-            sequence: fate.snapshot.sequence,
-            finished_at: fate.snapshot.finished_at,
-            partial: fate.snapshot.partial,
-            stays: fate.stays,
+        let snapshots = plan.fates.into_iter().map(|decision| v1::PlannedSnapshot {
+            snapshot: decision.snapshot.id.as_bytes().to_vec().into(),
+            sequence: decision.snapshot.sequence,
+            finished_at: decision.snapshot.finished_at,
+            partial: decision.snapshot.partial,
+            stays: decision.stays,
         });
         Ok(v1::PlanRetentionResponse {
             policy: policy.record.name.to_string(),
@@ -337,7 +337,7 @@ impl Control {
         })
     }
 
-    /// Sends a message to one channel or to all, and says how that went.
+    /// Sends a test message to one channel or to all, and returns the result for each.
     pub(super) async fn test_channels(
         &self,
         _: Actor,
@@ -362,12 +362,13 @@ impl Control {
             ..Message::default()
         };
         let report = self.health.look().await?;
-        let wrong = report.concerns.iter().find(|concern| concern.is_broken);
-        let wrong = wrong.map(ToString::to_string);
+        let problem = report.concerns.iter().find(|concern| concern.is_broken);
+        let problem = problem.map(ToString::to_string);
         let tests = wanted.into_iter().map(|(name, config)| async {
-            // Who raises an alarm when nobody calls hears how things are: a test is no good news.
+            // A ping channel is a dead man's switch. Send it the real health state, so that a test cannot signal a
+            // false success.
             let sent = if config.is_ping() {
-                holdfast_notify::ping(config, wrong.as_deref().map_or(Ok(()), Err)).await
+                holdfast_notify::ping(config, problem.as_deref().map_or(Ok(()), Err)).await
             } else {
                 holdfast_notify::send(config, &message).await
             };
@@ -429,11 +430,11 @@ fn no_source(name: &holdfast_core::SourceRef) -> Error {
     )
 }
 
-fn each_source(view: &CatalogView, mut look: impl FnMut(&Source) -> Result<()>) -> Result<()> {
+fn each_source(view: &CatalogView, mut visit: impl FnMut(&Source) -> Result<()>) -> Result<()> {
     let mut after = None;
     loop {
         let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-        page.items.iter().try_for_each(&mut look)?;
+        page.items.iter().try_for_each(&mut visit)?;
         after = page.next;
         if after.is_none() {
             return Ok(());

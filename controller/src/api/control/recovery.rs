@@ -20,11 +20,11 @@ use holdfast_proto::v1;
 use holdfast_recovery::{Decision, RecoveryPlan, Run, RunId, RunKind, StepState};
 use std::time::Duration;
 
-/// Most plans or runs in one response.
+/// Maximum number of plans or runs in one response.
 const PAGE: usize = 50;
-/// Most problems listed with a plan.
+/// Maximum number of problems listed with a plan.
 const PROBLEMS_MAX: usize = 10;
-/// The most step names in a request, and the longest one.
+/// Maximum number of step names in a request. `NAME_MAX` limits the length of each.
 const NAMES_MAX: usize = 200;
 const NAME_MAX: usize = 100;
 /// How long `GetRecoveryRun` waits for a change. The progress of jobs is reported at this interval.
@@ -37,7 +37,7 @@ impl Control {
         request: v1::PutRecoveryPlanRequest,
     ) -> Result<v1::PutRecoveryPlanResponse> {
         let plan = RecoveryPlan::from_json(&request.document)
-            .map_err(|why| invalid(format!("invalid plan: {why}")))?;
+            .map_err(|error| invalid(format!("invalid plan: {error}")))?;
         let change = RecoveryChange::Put {
             document: plan.to_json().map_err(invalid)?,
             name: plan.name,
@@ -228,11 +228,11 @@ impl Control {
         Ok(v1::ControlRecoveryRunResponse { run: run.to_string() })
     }
 
-    /// Ends the warning that the data of a run has no backup.
+    /// Dismisses the warning that the data recovered by a run has no backup.
     async fn dismiss(&self, actor: Actor, run: &str) -> Result<v1::ControlRecoveryRunResponse> {
         let mut run = find_run(&self.catalog.read().await?, run, false)?;
         let id = run.id;
-        let conflict = |why: &str| Error::refused(ErrorKind::Conflict, format!("run {id} {why}"));
+        let conflict = |reason: &str| Error::refused(ErrorKind::Conflict, format!("run {id} {reason}"));
         if run.kind != RunKind::Real || !run.state.is_over() {
             return Err(conflict(
                 "is not a real run that has ended, so it has no warning to dismiss",
@@ -382,7 +382,7 @@ fn find_run(view: &CatalogView, text: &str, include_drills: bool) -> Result<Run>
     })
 }
 
-/// The names are recorded in the audit log, also when the request is refused.
+/// Limits the step names, because they are recorded in the audit log even if the request is refused.
 fn check_names(names: &[String]) -> Result<()> {
     if names.len() > NAMES_MAX || names.iter().any(|name| name.len() > NAME_MAX) {
         return Err(invalid(

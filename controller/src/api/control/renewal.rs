@@ -1,4 +1,4 @@
-//! `admin renew`: which certificates of admins count, and a new CA for this controller.
+//! The calls behind `admin renew`, which replace an administrator's certificate and this controller's issuing CA.
 
 use super::Control;
 use crate::{
@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, sync::Arc};
 /// known only from the audit log and as the creator of users.
 pub(super) fn known_admins(view: &CatalogView) -> Result<BTreeMap<Name, Admin>> {
     let trail = view.audit(None, limits::LIST_PAGE)?;
-    let acted = trail
+    let from_audit_log = trail
         .items
         .iter()
         .filter_map(|record| record.actor.strip_prefix("admin/")?.parse::<Name>().ok());
@@ -30,7 +30,10 @@ pub(super) fn known_admins(view: &CatalogView) -> Result<BTreeMap<Name, Admin>> 
             Actor::Admin(name) => Some(name),
             _ => None,
         });
-    let all = acted.chain(creators).map(Admin::first).chain(view.admins()?);
+    let all = from_audit_log
+        .chain(creators)
+        .map(Admin::first)
+        .chain(view.admins()?);
     let mut admins = BTreeMap::new();
     // A record replaces what was inferred.
     admins.extend(all.map(|admin| (admin.name.clone(), admin)));
@@ -56,7 +59,8 @@ impl Control {
         })
     }
 
-    /// The caller's own certificate shows that it works, and so becomes the oldest that counts.
+    /// Installs the new CA and records the renewal. The caller has just authenticated with its new certificate, so that
+    /// becomes the oldest one that is accepted.
     pub(super) async fn renew_admin(
         &self,
         caller: &Identity,
@@ -86,15 +90,15 @@ impl Control {
         Ok(v1::FinishRenewalResponse {})
     }
 
-    /// What ends, and when.
+    /// Returns the expiry times of the controller's certificate and of its issuing CA.
     pub(super) fn certificate_states(&self) -> Vec<v1::CertificateStatus> {
-        let now = self.certificates.current();
-        let (end, due) = (now.tls.expires_at(), now.tls.renew_at());
-        let issuing = ends_at(now.issuing.certificate());
+        let current = self.certificates.current();
+        let (end, due) = (current.tls.expires_at(), current.tls.renew_at());
+        let issuing = ends_at(current.issuing.certificate());
         vec![
             v1::CertificateStatus {
                 kind: "controller".into(),
-                name: now.tls.identity().name.to_string(),
+                name: current.tls.identity().name.to_string(),
                 ends_at: end.map_or(0, unix_millis),
                 renewal_due_at: due.map_or(0, unix_millis),
             },

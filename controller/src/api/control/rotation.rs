@@ -19,9 +19,9 @@ use holdfast_core::{ErrorKind, Name, VaultId, limits};
 use holdfast_net::sealed::{self, FIRST_EPOCH};
 use holdfast_proto::v1;
 
-/// Most grants in one request, which bounds the size of its log entry.
+/// Maximum number of grants in one request, which bounds the size of its log entry.
 const GRANTS_MAX: usize = 16;
-/// Longest public key of an agent.
+/// Maximum length of an agent's public key.
 const SEALING_KEY_MAX: usize = 256;
 
 impl Control {
@@ -109,7 +109,8 @@ impl Control {
         })
     }
 
-    /// A token carries the newest keys, which an interrupted rotation may have left only in the catalog.
+    /// Writes a rotated vault's key objects to the store. A token carries the newest keys, which an interrupted
+    /// rotation may have left only in the catalog.
     pub(super) async fn store_rotated_keys(&self, vault: Option<VaultId>) -> Result<()> {
         let view = self.catalog.read().await?;
         match vault {

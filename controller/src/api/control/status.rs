@@ -1,4 +1,4 @@
-//! One look at everything: what is protected, what is not, what needs a hand.
+//! The `Status` call: a summary of the cluster's health, the protection of each source, and current problems.
 
 use super::Control;
 use crate::{
@@ -15,12 +15,13 @@ use crate::{
 };
 use holdfast_proto::v1;
 
-/// Most warnings in one answer; more than fit a screen help nobody.
+/// Maximum number of warnings in one response; about one screen.
 const WARNINGS_MAX: usize = 50;
-/// Most sources listed in one answer, and the longest reason in bytes. Together they stay well below the message limit.
+/// Maximum number of sources in one response. `REASON_MAX` limits each reason, in bytes. Together they keep the
+/// response well below the message limit.
 const SOURCES_MAX: usize = 5000;
 const REASON_MAX: usize = 800;
-/// Most followed sources listed in one answer.
+/// Maximum number of streams in one response.
 const STREAMS_MAX: usize = 1000;
 
 impl Control {

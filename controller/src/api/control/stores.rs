@@ -1,4 +1,5 @@
-//! Further stores: their documents, and deletions that wait for an operator.
+//! The calls that manage secondary stores: defining, deleting, claiming and pruning them, and locking snapshots in
+//! them.
 
 use super::{Control, name_of, request_id_of, unexpected};
 use crate::{
@@ -9,7 +10,7 @@ use crate::{
 use holdfast_policy::StoreDocument;
 use holdfast_proto::v1;
 
-/// Longest document of a store, in bytes.
+/// Maximum size of a store document, in bytes.
 const DOCUMENT_MAX: usize = 16 * 1024;
 
 impl Control {
@@ -102,7 +103,8 @@ impl Control {
             .await
     }
 
-    /// In a task of its own, so that the reconcilers follow the catalog also when the caller goes away.
+    /// Proposes the change and reloads the stores. Runs in a separate task, so that the reconcilers see the change even
+    /// if the caller disconnects.
     async fn change_store(&self, actor: Actor, request: &[u8], change: ReplicaChange) -> Result<Reply> {
         let (this, request) = (self.clone(), request_id_of(request)?);
         let task = tokio::spawn(async move {

@@ -1,4 +1,5 @@
-//! Calls about disasters: whether the store is ready for one, and taking it over after one.
+//! The calls that check whether the store suffices for an offline restore, and that import an earlier controller's
+//! store.
 
 use super::{Control, name_of, vaults};
 use crate::{
@@ -11,7 +12,7 @@ use holdfast_core::{ErrorKind, StoreId, limits};
 use holdfast_proto::v1;
 use prost::Message as _;
 
-/// Most bytes of one takeover: a copy of the catalog, and as much for roots.
+/// Maximum total size of a takeover request: one catalog backup, and the same amount for roots.
 const TAKEOVER_MAX: usize = 2 * limits::SEALED_BLOB_MAX;
 
 impl Control {
@@ -31,8 +32,8 @@ impl Control {
         let view = self.catalog.read().await?;
         let (mut takeover, mut records, mut len) = (Takeover::default(), Vec::new(), 0);
         let mut store = None;
-        let broken = |status: tonic::Status| Error::Unavailable(status.message().into());
-        while let Some(part) = parts.message().await.map_err(broken)? {
+        let stream_error = |status: tonic::Status| Error::Unavailable(status.message().into());
+        while let Some(part) = parts.message().await.map_err(stream_error)? {
             len += part.encoded_len();
             if len > TAKEOVER_MAX {
                 return Err(Error::refused(

@@ -19,7 +19,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-/// Most vaults to which one user can be limited.
+/// Maximum number of vaults to which one user can be limited.
 const VAULTS_MAX: usize = 32;
 
 impl Control {
@@ -34,7 +34,7 @@ impl Control {
         let expires_at = unix_millis(holdfast_core::now())
             .saturating_add(spec.lifetime_ms)
             .min(unix_millis(ca_expires_at));
-        // The end of an ID is random.
+        // The last bytes of an ID are random.
         let [.., a, b, c, d] = *RequestId::generate().as_bytes();
         let incarnation = u32::from_be_bytes([a, b, c, d]);
         // An invalid certificate request must not create a user or consume an approval.

@@ -1,4 +1,5 @@
-//! Vaults and their key objects. Controllers cannot open them, but see whose they are.
+//! Lists vaults and validates their key objects. Controllers cannot decrypt a key object, but can verify its signature
+//! and its vault.
 
 use super::Control;
 use crate::{
@@ -10,18 +11,19 @@ use holdfast_core::{ErrorKind, HasKind as _, Name, VaultId};
 use holdfast_net::sealed::{newest_keys, verify_signature_only};
 use holdfast_proto::v1;
 
-/// Objects of one vault that a list shows at most: the newest. Each rotation of keys adds one.
+/// Maximum number of key objects listed for a vault; the newest are listed. Each key rotation adds one.
 const OBJECTS_LISTED: usize = 4;
 
-/// Refuses an object that could not open the vault for the admins: it would stand in the place of one that can.
+/// Checks that an administrator signed `object` as the keys of this vault. An invalid object could otherwise replace a
+/// valid one.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If the signature, the kind of object or the vault name is wrong.
 pub(super) fn check(view: &CatalogView, vault: VaultId, name: &Name, object: &[u8]) -> Result<()> {
-    let refused = |kind, why: String| {
+    let refused = |kind, reason: String| {
         Err(Error::refused(
             kind,
-            format!("the key object was rejected: {why}"),
+            format!("the key object was rejected: {reason}"),
         ))
     };
     let admins = admins(view)?;
@@ -34,7 +36,7 @@ pub(super) fn check(view: &CatalogView, vault: VaultId, name: &Name, object: &[u
             ErrorKind::Invalid,
             format!("it was signed for vault {signed}, not for {name}"),
         ),
-        // Without a name: of an earlier version of holdfastctl.
+        // Objects from earlier versions of holdfastctl have no signed name.
         Some(_) => Ok(()),
     }
 }
@@ -94,7 +96,7 @@ mod tests {
         let good = object(&world.admin, SealedKind::VaultKeys, VAULT);
         check(&view, VAULT, &name("web1"), &good).unwrap();
         let stranger = SigningKey::generate().unwrap();
-        for (what, bad) in [
+        for (case, bad) in [
             ("any bytes", b"anything".to_vec()),
             ("a stranger's", object(&stranger, SealedKind::VaultKeys, VAULT)),
             ("a grant", object(&world.admin, SealedKind::Grant, VAULT)),
@@ -103,7 +105,7 @@ mod tests {
                 object(&world.admin, SealedKind::VaultKeys, VaultId([7; 16])),
             ),
         ] {
-            assert!(check(&view, VAULT, &name("web1"), &bad).is_err(), "{what}");
+            assert!(check(&view, VAULT, &name("web1"), &bad).is_err(), "{case}");
         }
         let error = check(&view, VAULT, &name("guest"), &good).unwrap_err();
         assert!(error.to_string().contains("for vault web1"), "{error}");

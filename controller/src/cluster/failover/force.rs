@@ -1,8 +1,8 @@
-//! Forced failover: one member without a quorum becomes the only member of a new generation, while it keeps running.
+//! Forced failover: a running member without a quorum becomes the only member of a new generation.
 //!
-//! It first stops trusting its peers, durably. Then it hands its own Raft node two entries, as if from a leader of a later
-//! term: a membership of one, and the catalog change. That commits its whole log. After a crash between the two steps,
-//! the member has no quorum and the command can be repeated.
+//! The member first stops trusting its peers, and stores that durably. Then it gives its own Raft node two entries, as
+//! if from a leader of a later term: a membership of one, and the catalog change. That commits its whole log. After a
+//! crash between the two steps, the member has no quorum and the command can be repeated.
 
 use crate::{
     blocking::blocking,
@@ -32,13 +32,13 @@ use std::{
 
 /// The node ID under which the two entries are appended. No member has it.
 const FORCING_NODE: u64 = u64::MAX;
-/// Added to the term, so that requests of former members that are already in progress are outdated.
+/// Added to the term, so that requests of former members that are still in flight are rejected as stale.
 const TERM_STEP: u64 = 1000;
-/// Time to apply the log.
+/// Timeout for applying the log.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl LocalMember {
-    /// What a forced failover to this member would do.
+    /// Reports what a forced failover to this member would do.
     pub(super) async fn preview_force(&self) -> Result<v1::PreviewForcedFailoverResponse> {
         let (roster, own) = self.own_entry()?;
         let (view, obstacle) = (self.catalog.view(), self.obstacle().await);
@@ -70,13 +70,13 @@ impl LocalMember {
         })
     }
 
-    /// Starts a generation from `lowest` on. The member then elects and activates itself as usual.
+    /// Starts a new generation, numbered `lowest` or higher. The member then elects and activates itself as usual.
     pub(super) async fn force(self: Arc<Self>, actor: Actor, lowest: u64) -> Result<()> {
         let conflict = |text: String| Error::refused(ErrorKind::Conflict, text);
         if let Some(obstacle) = self.obstacle().await {
             return Err(conflict(obstacle.into()));
         }
-        let _alone = self.reconfiguring.lock().await;
+        let _guard = self.reconfiguring.lock().await;
         let ((_, own), view) = (self.own_entry()?, self.catalog.view());
         let (current, known) = (split::generation(&view)?, self.peers.directory());
         let generation = split::generation_for(self.id(), lowest);
@@ -150,7 +150,7 @@ impl LocalMember {
         split::generation(&self.catalog.view()).is_ok_and(|own| own < newest)
     }
 
-    /// The roster, and this member in it.
+    /// Returns the roster and this member's entry in it.
     fn own_entry(&self) -> Result<(Roster, Member)> {
         let roster = self.catalog.view().roster()?;
         let found = roster.and_then(|roster| {
@@ -165,7 +165,7 @@ impl LocalMember {
         })
     }
 
-    /// Why the cluster does not need a forced failover.
+    /// Returns the reason why the cluster needs no forced failover, if there is one.
     async fn obstacle(&self) -> Option<&'static str> {
         // A member that has just started has not heard from its peers yet.
         let inactive_since = self.state.lock().inactive_since;
@@ -205,7 +205,7 @@ impl LocalMember {
                 _ => Err(unavailable("the Raft log changed during the failover")),
             }
         };
-        // From here on, nobody else can append.
+        // After this empty append, no other leader can append.
         append(None, Vec::new()).await?;
         let last = self.last_log_id().await?;
         let first = last.map_or(0, |id| id.index + 1);

@@ -1,4 +1,4 @@
-//! Which site losses a cluster survives. Pure.
+//! Computes which site losses a cluster survives. Performs no I/O.
 
 use crate::cluster::tolerance::{Model, Survival, Tolerance};
 use holdfast_core::Name;

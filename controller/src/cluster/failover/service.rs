@@ -1,4 +1,5 @@
-//! `FailoverService`: forced failover, which is also served without a quorum, and the import of former members' objects.
+//! Implements `FailoverService`: forced failover, which is available even without a quorum, and the import of former
+//! members' objects.
 
 use crate::{
     blocking::blocking,
@@ -31,7 +32,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) struct Failover {
     member: Arc<LocalMember>,
-    /// None while this member is not active. No authorizer has checked the caller then.
+    /// The catalog of the current tenure. `None` while this member is not active, in which case no authorizer has
+    /// checked the caller.
     tenure: Option<Catalog>,
 }
 
@@ -45,7 +47,7 @@ impl Failover {
         tenure.ok_or_else(|| Error::refused(ErrorKind::NoQuorum, "the controllers have no leader"))
     }
 
-    /// The catalog, if imports are accepted.
+    /// Returns the catalog, or an error if there is no former member to import.
     async fn importing(&self) -> Result<&Catalog> {
         let catalog = self.catalog()?;
         match Split::read(&catalog.read().await?)? {
@@ -87,7 +89,8 @@ impl Failover {
             let is_missing = match (Object::find(&view, kind)?, kind) {
                 (Some(known), _) => stored != Some(known.len) || self.member.copy.is_known_corrupt(&known)?,
                 (None, ObjectKind::Pack(pack)) => stored.is_none() || view.pack_deleted_at(pack)?.is_some(),
-                // Also if it is stored, so that a repeated import submits it again.
+                // An unregistered root counts as missing even if it is stored, so that a repeated import submits it
+                // again.
                 (None, ObjectKind::Root(_, root)) => view.root_forgotten_at(root)?.is_none(),
                 (None, _) => false,
             };
@@ -125,8 +128,8 @@ impl Failover {
     ) -> Result<v1::ImportObjectResponse> {
         let catalog = self.importing().await?;
         let (mut name, mut bytes) = (String::new(), BytesMut::new());
-        let broken = |status: Status| Error::Unavailable(status.message().into());
-        while let Some(part) = parts.message().await.map_err(broken)? {
+        let stream_error = |status: Status| Error::Unavailable(status.message().into());
+        while let Some(part) = parts.message().await.map_err(stream_error)? {
             if bytes.len() + part.data.len() > limits::PACK_MAX {
                 return Err(Error::refused(
                     ErrorKind::TooLarge,
@@ -179,8 +182,8 @@ impl Failover {
                 .iter()
                 .any(|replica| replica.id == store);
             let reports = self.member.peers.reachable();
-            let is_followers = reports.values().any(|report| report.store == Some(store));
-            if store == self.member.copy.store.id() || is_secondary || is_followers {
+            let is_follower_store = reports.values().any(|report| report.store == Some(store));
+            if store == self.member.copy.store.id() || is_secondary || is_follower_store {
                 return Err(invalid(format!(
                     "this store is in use by the cluster; specify the store of {name}"
                 )));
@@ -218,7 +221,7 @@ impl FailoverService for Failover {
             );
             return respond(Err(Error::refused(ErrorKind::Conflict, text)));
         }
-        // In its own task: a client that disconnects must not leave it half done.
+        // Runs in its own task, so that a client that disconnects cannot leave the failover half done.
         let forced = tokio::spawn(Arc::clone(&self.member).force(actor, request.generation)).await;
         let forced = forced
             .map_err(|error| Error::Internal(error.to_string()))
@@ -274,7 +277,8 @@ impl FailoverService for Failover {
     }
 }
 
-/// Only the root key in the recovery kit issues administrator certificates, and `holdfastctl` creates no context with this name.
+/// Requires the recovery kit's administrator identity. Only the root key in the kit issues administrator certificates,
+/// and `holdfastctl` creates no context with this name.
 fn kit_holder<T>(request: &Request<T>) -> Result<Actor, Status> {
     let identity = PeerIdentity::of(request)?;
     if identity.role == Role::Admin && identity.name.as_str() == KIT_ADMIN {
@@ -293,7 +297,7 @@ fn kind_of(name: &str) -> Result<ObjectKind> {
     }
 }
 
-/// An unknown root is authenticated later, by the takeover.
+/// Whether `bytes` are the object that `kind` names. An unknown root is authenticated later, by the takeover.
 fn is_intact(kind: ObjectKind, known: Option<Object>, bytes: &Bytes) -> bool {
     match (known, kind) {
         (Some(known), _) => known.is_whole(bytes),

@@ -1,4 +1,4 @@
-//! The active member's side of sites: configuration, planned failover, and the return to the preferred site.
+//! Site operations of the active member: configuration, planned failover, and the return to the preferred site.
 
 use super::layout::Layout;
 use crate::{
@@ -23,7 +23,8 @@ use tokio::time::{Instant, sleep};
 
 /// How long a member at the preferred site must have been ready before leadership returns to it.
 const RETURN_DELAY: Duration = Duration::from_secs(10);
-/// The delay doubles at most this often, so that an unstable site does not keep interrupting the cluster.
+/// Maximum number of times that the delay doubles. It grows so that an unstable site does not keep interrupting the
+/// cluster.
 const RETURN_DOUBLINGS_MAX: u32 = 6;
 /// The delay is reset after this long without a return.
 const RETURN_MEMORY: Duration = Duration::from_secs(3600);
@@ -57,7 +58,8 @@ impl LocalMember {
         catalog.propose(Actor::System, None, command).await.map(drop)
     }
 
-    /// A site consists of either members or secondary stores, so that a policy which names it has one meaning.
+    /// Refuses a site that has a secondary store. A site consists of either members or secondary stores, so that its
+    /// name in a policy is unambiguous.
     pub(crate) fn check_site_is_free(&self, site: &Name) -> Result<()> {
         for store in self.catalog.view().replicas()? {
             if serde_json::from_str::<StoreDocument>(&store.document).is_ok_and(|store| store.site == *site) {
@@ -93,11 +95,11 @@ impl LocalMember {
     ) -> Result<Name> {
         let roster = current_roster(catalog).await?;
         let site = site.unwrap_or_else(|| roster.home_site.clone());
-        let is_there = |id: &u64| roster.member(*id).is_some_and(|member| member.site == site);
-        let successor = if is_there(&self.id()) {
+        let is_at_site = |id: &u64| roster.member(*id).is_some_and(|member| member.site == site);
+        let successor = if is_at_site(&self.id()) {
             None
         } else {
-            let ready = self.successors().into_iter().find(is_there);
+            let ready = self.successors().into_iter().find(is_at_site);
             Some(ready.ok_or_else(|| cannot_take_over(&site, &self.statuses()))?)
         };
         if roster.preferred_site != site || successor.is_some() {
@@ -143,7 +145,7 @@ pub(crate) async fn return_to_preferred(member: Arc<LocalMember>) {
 /// Explains for each member of a site why it cannot lead.
 fn cannot_take_over(site: &Name, members: &[MemberStatus]) -> Error {
     let reason = |member: &MemberStatus| {
-        let why = match member.state {
+        let obstacle = match member.state {
             _ if member.is_witness => "is a witness and has no store",
             MemberState::Unreachable => "is unreachable",
             MemberState::Failed => "has failed",
@@ -154,7 +156,7 @@ fn cannot_take_over(site: &Name, members: &[MemberStatus]) -> Error {
             MemberState::InSync if member.space.is_some_and(|space| space.is_full()) => "has a full store",
             MemberState::InSync => "is not ready to serve",
         };
-        format!("{} {why}", member.name)
+        format!("{} {obstacle}", member.name)
     };
     let reasons: Vec<String> = members
         .iter()

@@ -1,4 +1,5 @@
-//! Two conditions for a campaign that Raft does not check: the candidate is not a clone, and was not rolled back.
+//! Two conditions for standing in an election that Raft does not check: the candidate is not a clone of another
+//! process, and its disk was not rolled back.
 
 use super::election::is_quorum;
 use crate::cluster::network::protocol::Report;
@@ -7,23 +8,24 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-/// Distinguishes this process from others with the same node ID and key.
+/// Returns a random ID that distinguishes this process from others with the same node ID and key.
 pub(crate) fn instance() -> u64 {
     static INSTANCE: LazyLock<u64> = LazyLock::new(|| <(u64, u64)>::from(ulid::Ulid::generate()).1);
     *INSTANCE
 }
 
-/// Whether member `own` may campaign. `reports` holds those of all reachable members, and its own.
+/// Whether member `own` may campaign. `reports` holds its own report and those of all reachable members.
 pub(crate) fn may_campaign(own: u64, voters: &[BTreeSet<u64>], reports: &BTreeMap<u64, Arc<Report>>) -> bool {
     let Some(candidate) = reports.get(&own) else {
         return false;
     };
-    // Only a majority that has forgotten an entry would elect a member without it.
+    // Only a majority that has lost a committed entry would elect a member that lacks it.
     let has_committed = reports
         .values()
         .all(|report| report.last_applied <= candidate.last_log);
-    // The others tell which process they reach, because a host behind NAT may be unable to reach itself. A leader that
-    // none of them reaches could not serve anyway. An older program does not tell, and counts as a confirmation.
+    // The other members report which process they reach at this member's address, because a host behind NAT may be
+    // unable to reach itself. A leader that none of them reaches could not serve anyway. An older version does not
+    // report this, and counts as a confirmation.
     let seen = reports.iter().filter(|(id, _)| **id != own);
     let seen: Vec<u64> = seen
         .filter_map(|(_, report)| match &report.instances {
@@ -41,7 +43,8 @@ mod tests {
     use super::*;
     use crate::catalog::store::LogId;
 
-    /// A member whose log and catalog end at `index`, and which reaches that instance at the address of member 1.
+    /// The report of a member whose log and catalog end at `index`, and which reaches the instance `reaches` at the
+    /// address of member 1.
     fn member(index: u64, reaches: Option<u64>) -> Report {
         let last = Some(LogId::new(Default::default(), index));
         Report {
@@ -68,7 +71,7 @@ mod tests {
         assert!(may(&three, [member(5, Some(7)), member(5, None)]));
         assert!(!may(&three, [member(5, Some(8))]), "the original is running");
         assert!(!may(&three, [member(5, None)]), "the original is stopped");
-        assert!(may(&three, [Report::default()]), "an older program");
+        assert!(may(&three, [Report::default()]), "an older version");
         assert!(may(&[1], []), "the only voter");
     }
 

@@ -1,5 +1,5 @@
-//! Detects a member whose clock is wrong. As leader, it would issue certificates that clients reject, or reject theirs,
-//! and it could move catalog time forward for good.
+//! Detects a member whose clock is wrong. As leader, it would issue certificates that clients reject, reject their
+//! certificates, or advance catalog time permanently.
 
 use super::skew::{describe, is_skewed, outvotes};
 use crate::{
@@ -12,10 +12,10 @@ use crate::{
 use std::sync::Arc;
 use tokio::time::sleep;
 
-/// The problem of an active member that is outvoted although its own clock has not been changed.
+/// The problem reported by an active member whose clock is outvoted although it has not been changed.
 const CLOCK_DISPUTED: &str = "its clock differs from those of most members";
 
-/// Keeps this member from serving while a reachable member outvotes its clock.
+/// Prevents this member from serving while a reachable member has a different, more credible clock.
 pub(crate) async fn compare(member: Arc<LocalMember>) {
     let (mut trusted_base, mut was_outvoted) = (clock_base(), false);
     loop {
@@ -32,7 +32,7 @@ pub(crate) async fn compare(member: Arc<LocalMember>) {
             if std::mem::take(&mut was_outvoted)
                 && let Ok(certificates) = member.certificates()
             {
-                // A certificate that was issued by a fast clock is not valid yet.
+                // A certificate that was issued while the clock was ahead is not valid yet.
                 let _ = blocking(move || {
                     certificates.renew_if_due();
                     Ok(())
@@ -45,7 +45,8 @@ pub(crate) async fn compare(member: Arc<LocalMember>) {
             continue;
         };
         was_outvoted = true;
-        // Clients work with the active member's clock. Unless that has changed, the majority may be the ones in error.
+        // Clients already work with the active member's clock. Unless that clock has changed, the majority may be wrong
+        // instead.
         let keeps_serving = own.is_active && !is_skewed(base.saturating_sub(trusted_base));
         let cause =
             format!("{difference}; correct the clock (timedatectl set-ntp true) and restart that controller");

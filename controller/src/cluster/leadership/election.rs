@@ -1,7 +1,7 @@
-//! Who starts an election, and when. Pure.
+//! Pure functions that decide which member starts an election, and when.
 //!
-//! A member campaigns only if a majority sees no leader and would vote for it. This replaces the pre-vote phase that openraft
-//! lacks: an isolated member never raises its term, so it cannot disrupt the cluster when it returns.
+//! A member campaigns only if a majority sees no leader and would vote for it. This replaces the pre-vote phase that
+//! openraft lacks: an isolated member never raises its term, so it cannot disrupt the cluster when it returns.
 
 use crate::{cluster::network::protocol::Report, raft::node::LEASE_MS};
 use std::{
@@ -21,8 +21,8 @@ pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], selected: impl Fn(u64) -> bool
             .all(|set| 2 * set.iter().filter(|id| selected(**id)).count() > set.len())
 }
 
-/// How long the cluster must have been without a leader before member `own` campaigns; none if it should not.
-/// `reports` holds those of all reachable members, and its own.
+/// Returns how long the cluster must be without a leader before member `own` campaigns, or `None` if it should not.
+/// `reports` holds its own report and those of all reachable members.
 pub(crate) fn delay(
     own: u64,
     voters: &[BTreeSet<u64>],
@@ -36,7 +36,8 @@ pub(crate) fn delay(
             && voters.iter().any(|set| set.contains(&id))
             && is_quorum(voters, |voter| reports.get(&voter).is_some_and(would_vote))
     };
-    // A member that cannot serve may have the only complete log. It wins last, replicates and hands over.
+    // A member that cannot serve may have the only complete log. It campaigns last; if it wins, it replicates the log
+    // and hands over.
     let order: BTreeSet<_> = reports
         .iter()
         .filter(|(id, report)| can_win(**id, report))

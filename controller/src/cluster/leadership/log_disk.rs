@@ -1,4 +1,4 @@
-//! Tests the disk of the Raft log.
+//! Periodically checks that the disk of the Raft log accepts writes.
 
 use crate::{
     blocking::blocking,
@@ -19,14 +19,15 @@ use tokio::time::{sleep, timeout};
 
 /// How often the disk of the Raft log is tested with a write.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// Below `data_dir`. It exists only during a test.
+/// The test file, relative to `data_dir`. It exists only during a test.
 const PROBE_FILE: &str = "raft/probe";
 
-/// An idle member writes nothing, so without this test a hung or full disk would first be noticed when its vote is needed.
+/// Tests the disk periodically. An idle member writes nothing, so a hung or full disk would otherwise go unnoticed
+/// until its vote is needed.
 pub(crate) async fn probe_log_disk(member: Arc<LocalMember>) {
     loop {
         sleep(PROBE_INTERVAL).await;
-        // The only member has to keep serving restores.
+        // A sole member must keep serving restores.
         if member.peers.others().is_empty() {
             member.set_problem(LOG_DISK_FAILED, None::<Error>);
             continue;

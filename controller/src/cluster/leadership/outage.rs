@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 /// An outage is reported after this long, in catalog time.
 const OUTAGE_MS: u64 = 60_000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a channel has failed.
+/// Delay before a failed channel is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) async fn notify(member: Arc<LocalMember>) {
@@ -30,14 +30,14 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
         if member.roster().is_none() || member.state.lock().inactive_since.is_none() {
             served_at = now;
         }
-        // Ping channels raise their alarm when the pings stop.
+        // Ping channels are skipped, because they raise their own alarm when the pings stop.
         for (name, channel) in member
             .config
             .notify
             .iter()
             .filter(|(_, channel)| !channel.is_ping())
         {
-            // Of the members that reach each other, only the first reports.
+            // Among the members that reach each other and have this channel, only the one with the lowest ID reports.
             let is_first = member
                 .peers
                 .reachable()

@@ -1,7 +1,8 @@
-//! A rollback of a majority's disks, which makes Raft forget committed entries.
+//! Handles a rollback of the disks of a majority, which makes Raft lose committed entries.
 //!
-//! While a member with those entries is reachable, nobody else campaigns, and it refills the others. If they have already
-//! elected a leader, that member is *forked*: it refuses the new log and keeps its own, until an operator decides.
+//! While a member with those entries is reachable, no other member campaigns, and that member refills the others. If
+//! they have already elected a leader, that member is *forked*: it refuses the new log and keeps its own, until an
+//! operator decides.
 
 use super::election::{TURN, is_quorum};
 use crate::{
@@ -16,7 +17,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use std::sync::Arc;
 use tokio::time::sleep;
 
-/// The problem of a forked member.
+/// The problem reported by a forked member.
 pub(crate) const FORKED: &str = "it has acknowledged changes that the leader lacks";
 const FORKED_CAUSE: &str = "the disks of the other members were rolled back";
 /// Marks a forked member, because a catalog snapshot does not reveal the fork again after a restart.
@@ -28,7 +29,7 @@ impl LocalMember {
         self.state.lock().problems.contains_key(FORKED)
     }
 
-    /// Reads the mark of an earlier process.
+    /// Restores the forked state from the marker file of an earlier process.
     pub(crate) fn load_forked(&self) {
         let is_forked = self.config.data_dir.join(FORKED_FILE).exists();
         self.set_problem(FORKED, is_forked.then_some(FORKED_CAUSE));
@@ -62,7 +63,7 @@ impl LocalMember {
         let applied = self.check_history(request.vote, known).await?;
         let response = self.catalog.raft().append_entries(request).await;
         let response = response.map_err(|error| Error::Unavailable(error.to_string()))?;
-        // This leader has all that was committed here, so the one that lacked it is gone.
+        // This leader has every entry that was committed here, so the leader that lacked them is gone.
         if matches!(response, AppendEntriesResponse::Success) && sent.last().copied() >= applied {
             self.set_forked(false).await?;
         }
@@ -75,7 +76,7 @@ impl LocalMember {
         if self.is_forked() { Err(forked()) } else { Ok(()) }
     }
 
-    /// Compares entries of a leader's log with the last one that was applied here, and returns that.
+    /// Checks entries of a leader's log against the last entry applied here, and returns the ID of that applied entry.
     async fn check_history(
         &self,
         vote: Vote,
@@ -97,8 +98,8 @@ impl LocalMember {
     }
 }
 
-/// A leader cannot expel rolled-back members if it needs them for its quorum. It then starts a new term, in which they are
-/// refilled like members that lag.
+/// Starts a new term if this leader needs rolled-back members for its quorum and therefore cannot expel them. In the
+/// new term, they are refilled like lagging members.
 pub(crate) async fn refill_majority(member: Arc<LocalMember>) {
     loop {
         sleep(POLL_INTERVAL).await;
@@ -126,13 +127,13 @@ pub(crate) async fn refill_majority(member: Arc<LocalMember>) {
             tracing::warn!(%error, "cannot step down as leader; will retry");
             continue;
         }
-        // Replies to the old term may still arrive. No election ends sooner than this.
+        // Replies for the old term may still arrive. No election finishes sooner than this delay.
         sleep(TURN).await;
         member.peers.reverted.lock().retain(|id| !reverted.contains(id));
     }
 }
 
-/// Whether one log can contain both entries. Along a log, each leader is later than the one before.
+/// Whether one log can contain both entries. Leader IDs never decrease along a log.
 fn can_share_log(one: LogId, other: LogId) -> bool {
     one.leader_id == other.leader_id || one.leader_id.cmp(&other.leader_id) == one.index.cmp(&other.index)
 }

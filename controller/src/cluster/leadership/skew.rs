@@ -1,4 +1,4 @@
-//! When two members' clocks disagree, and which of them is trusted. Pure.
+//! Pure functions that decide whether two members' clocks disagree, and which of them is trusted.
 
 use crate::cluster::network::protocol::Report;
 use holdfast_core::UnixMillis;
@@ -13,15 +13,15 @@ pub(crate) fn is_skewed(offset: i64) -> bool {
     offset.unsigned_abs() > SKEW_MAX_MS
 }
 
-/// An offset in words, to be followed by the name of the other clock's member.
+/// Describes an offset in words. The caller appends the name of the member with the other clock.
 pub(crate) fn describe(offset: i64) -> String {
     let direction = if offset > 0 { "ahead of" } else { "behind" };
-    // To the nearest minute, or an offset of three hours less a millisecond would read as two hours.
+    // Round to the nearest minute. Otherwise an offset just under three hours would be shown as two hours.
     let rounded = (offset.unsigned_abs() + 30_000) / 60_000 * 60_000;
     format!("{} {direction}", words(rounded))
 }
 
-/// How `wall` differs from `reference`, in words; none if they agree.
+/// Describes how `wall` differs from `reference`, or returns `None` if they agree.
 pub(crate) fn difference(wall: UnixMillis, reference: UnixMillis) -> Option<String> {
     let offset = wall.checked_signed_diff(reference).unwrap_or(i64::MAX);
     is_skewed(offset).then(|| describe(offset))

@@ -1,4 +1,4 @@
-//! The free space of the members' stores, and when it decides who leads. Pure.
+//! The free space of the members' stores, and the rule by which a member with a full store gives up leadership.
 
 use crate::storage::ingest::is_in_reserve;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,8 @@ impl StoreSpace {
         self.free.saturating_sub(self.reserve)
     }
 
-    /// Whether a second reserve is free. This margin keeps members with equal disks from passing leadership around.
+    /// Whether at least twice the reserve is free. This margin keeps members with equal disks from passing leadership
+    /// around.
     fn is_ample(self) -> bool {
         !is_in_reserve(self.usable(), self.reserve)
     }

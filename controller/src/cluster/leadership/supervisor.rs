@@ -82,7 +82,8 @@ impl Supervisor {
         }
     }
 
-    /// Returns the new tenure. Its entry is also a barrier: all earlier entries are applied, and no older proposal can follow.
+    /// Makes this member the active one, and returns the new tenure. Its entry is also a barrier: all earlier entries
+    /// are applied, and no older proposal can follow.
     async fn activate(&self) -> Option<u64> {
         let member = &self.member;
         if !member.copy.state.lock().is_verified || !member.can_serve() {
@@ -104,7 +105,7 @@ impl Supervisor {
 
     async fn serve(&self, tenure: u64) -> Result<()> {
         let member = &self.member;
-        let over = async {
+        let tenure_end = async {
             member.clustered().await;
             let server = self.acceptor.handle();
             if server.set_timing(MEMBER_TIMING) {
@@ -120,14 +121,15 @@ impl Supervisor {
             }
             tracing::info!(tenure, "stepping down as the active member");
         };
-        let over = async { self.stop.run_until_cancelled(over).await.unwrap_or(()) };
-        let served = tenure::run(member, tenure, &self.acceptor, &self.services, over).await;
+        let tenure_end = async { self.stop.run_until_cancelled(tenure_end).await.unwrap_or(()) };
+        let served = tenure::run(member, tenure, &self.acceptor, &self.services, tenure_end).await;
         member.reset_metrics(&self.metrics);
         served
     }
 }
 
-/// openraft cannot transfer leadership. The leader falls silent and names a successor, which campaigns once the lease expires.
+/// Hands leadership over to `successor`. openraft cannot transfer leadership, so the leader stops its heartbeats and
+/// names a successor, which campaigns once the lease expires.
 pub(crate) async fn hand_over(member: &LocalMember, successor: u64) {
     let raft = member.catalog.raft();
     tracing::info!(node = successor, "handing leadership over");

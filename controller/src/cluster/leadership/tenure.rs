@@ -1,5 +1,5 @@
-//! One period in which this member is active. Its services run on their own runtime, so that ending the tenure stops
-//! every task that they have spawned.
+//! Runs a tenure: one period in which this member is active. Its services have their own runtime, so that ending the
+//! tenure stops every task that they have spawned.
 
 use crate::{
     catalog::{Actor, Command},
@@ -23,29 +23,29 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-/// A cluster member whose tenure has not stopped after this long aborts.
+/// A cluster member aborts if its tenure has not stopped after this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts the services and background tasks of a tenure.
 pub(crate) type Services =
     Arc<dyn Fn(Catalog, CancellationToken) -> BoxFuture<'static, Result<Routes>> + Send + Sync>;
 
-/// Serves clients until `over` completes, and returns once no task of the tenure is left.
+/// Serves clients until `end` completes, and returns once no task of the tenure is left.
 ///
 /// # Errors
-/// When the services cannot be started.
+/// If the services cannot be started.
 pub(super) async fn run(
     member: &Arc<LocalMember>,
     tenure: u64,
     acceptor: &Acceptor,
     services: &Services,
-    over: impl Future<Output = ()>,
+    end: impl Future<Output = ()>,
 ) -> Result<()> {
     let internal = |error: std::io::Error| Error::Internal(format!("cannot start the services: {error}"));
-    let mut over = std::pin::pin!(over);
+    let mut end = std::pin::pin!(end);
     let gate = tokio::select! {
         gate = Arc::clone(&member.copy.gate).write_owned() => gate,
-        () = &mut over => return Ok(()),
+        () = &mut end => return Ok(()),
     };
     let stop = CancellationToken::new();
     let serving = serve(
@@ -73,7 +73,7 @@ pub(super) async fn run(
         .spawn(thread)
         .map_err(internal)?;
     let abort = async {
-        over.await;
+        end.await;
         stop.cancel();
         if !member.is_clustered() {
             std::future::pending::<()>().await;
@@ -130,7 +130,7 @@ async fn serve(
     Ok(())
 }
 
-/// Turns a follower's store and index into the serving ones.
+/// Prepares a follower's store and index for serving clients.
 async fn take_over_store(member: &LocalMember, catalog: &Catalog) -> Result<()> {
     let (copy, view) = (&member.copy, catalog.view());
     // Backups must not deduplicate against packs that this member lacks.

@@ -1,4 +1,4 @@
-//! Changes of members' addresses. An address is accepted only if the member answers there with its pinned key.
+//! Changes the addresses of members. An address is accepted only if the member answers there with its pinned key.
 
 use super::conflict;
 use crate::{
@@ -35,7 +35,7 @@ impl LocalMember {
         actor: Actor,
         requested: Vec<v1::MemberAddress>,
     ) -> Result<()> {
-        let _alone = self.reconfiguring.lock().await;
+        let _guard = self.reconfiguring.lock().await;
         let roster = catalog.read().await?.roster()?.ok_or_else(not_a_cluster)?;
         let mut members = Vec::new();
         for (member, address) in resolve(&roster, requested)? {
@@ -56,8 +56,8 @@ impl LocalMember {
             .await
     }
 
-    /// Uses other addresses until the list of members changes or this process exits. Needs no quorum. Returns why the
-    /// remaining ones are not used.
+    /// Contacts members at the given addresses until the member list changes or this process exits. Needs no quorum.
+    /// Returns an error message for each address that was rejected.
     pub(crate) async fn locate(&self, requested: Vec<v1::MemberAddress>) -> Result<Vec<String>> {
         let roster = self.roster().ok_or_else(not_a_cluster)?;
         let mut others = resolve(&roster, requested)?;
@@ -80,7 +80,7 @@ impl LocalMember {
             ))
         })?;
         let known = self.peers.reachable().remove(&member.peer.id);
-        // The last report may be from before a restart, so the current address is asked again.
+        // The last report may predate a restart, so probe the current address again.
         if known.is_some_and(|known| known.instance != report.instance)
             && let Ok(current) = probe(&self.peers, &member.peer, &member.peer.address).await
             && current.instance != report.instance
@@ -93,7 +93,8 @@ impl LocalMember {
         Ok(())
     }
 
-    /// A host behind NAT may be unable to reach its own address, so the configured one needs no probe.
+    /// Checks a new address of this member. A host behind NAT may be unable to reach its own address, so the configured
+    /// one is not probed.
     async fn check_own_address(&self, roster: &Roster, own: &Member, address: &str) -> Result<()> {
         let is_configured = with_port(self.config.address()).is_ok_and(|configured| configured == address);
         if !is_configured
@@ -117,7 +118,7 @@ impl LocalMember {
     }
 }
 
-/// Fails if another process answers as this member. Must be called before this one listens. A failed probe proves
+/// Fails if another process answers as this member. Must be called before this process listens. A failed probe proves
 /// nothing, because a host behind NAT may be unable to reach its own address.
 pub(crate) async fn refuse_if_running(peers: &Peers, name: &Name) -> Result<()> {
     let Ok(own) = peers.get(peers.id) else {
@@ -133,7 +134,7 @@ pub(crate) async fn refuse_if_running(peers: &Peers, name: &Name) -> Result<()> 
     )))
 }
 
-/// The report of that member, over a new connection to `address`.
+/// Requests a member's report over a new connection to `address`.
 async fn probe(peers: &Peers, peer: &Peer, address: &str) -> Result<Report> {
     let channel = connect_peer(address, &peer.key, &peers.key).map_err(lift)?;
     let mut client = PeerServiceClient::new(channel).max_decoding_message_size(FRAME_MAX);
@@ -141,7 +142,7 @@ async fn probe(peers: &Peers, peer: &Peer, address: &str) -> Result<Report> {
     decode(reply.get_ref())
 }
 
-/// The named members, each with its validated address.
+/// Looks up the named members, and validates the address for each.
 fn resolve(roster: &Roster, requested: Vec<v1::MemberAddress>) -> Result<Vec<(&Member, String)>> {
     let mut found: Vec<(&Member, String)> = Vec::new();
     for v1::MemberAddress { name, address } in requested {

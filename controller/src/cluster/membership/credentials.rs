@@ -20,7 +20,7 @@ use tokio::sync::SetOnce;
 pub(crate) struct Credentials {
     dir: PathBuf,
     certificates: SetOnce<Arc<Certificates>>,
-    /// The key of the first CA. Locked during its installation.
+    /// The key for this member's first CA. Locked while that CA is installed.
     first_key: Mutex<TlsKey>,
 }
 
@@ -63,7 +63,7 @@ impl Credentials {
         }
     }
 
-    /// Blocks on the disk.
+    /// Installs a signed CA. The first one also creates this member's identity. Blocks on disk I/O.
     pub(crate) fn install_ca(&self, name: &Name, grant: CaGrant) -> Result<()> {
         let (key, certificate) = (self.first_key.lock(), grant.certificate.into_vec());
         if let Some(certificates) = self.certificates.get() {

@@ -1,4 +1,5 @@
-//! What a member knows about itself and its peers without the catalog, stored in its identity directory.
+//! The member file, which holds a member's node ID and its list of peers. It is stored in the identity directory, so
+//! that it is available without the catalog.
 
 use crate::{
     catalog::{
@@ -12,10 +13,11 @@ use holdfast_core::{Name, StoreId};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-/// The peer key and its certificate.
+/// The file with the peer key and its certificate.
 pub(crate) const PEER_KEY_FILE: &str = "peer.pem";
 
-/// The peers to trust. Members pass newer versions to each other, so that one which was offline learns of a new leader's key.
+/// The peers to trust. Members pass newer versions to each other, so that a member that was offline learns a new
+/// leader's key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Directory {
     /// Index of the entry that last changed it; 0 until this controller has been added. The generation is in
@@ -27,10 +29,10 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Whether the member with this key should adopt it in place of `known`.
+    /// Whether the member with this key should replace `known` with this directory.
     ///
-    /// A new member replays the log, which contains rosters from before it was added. Adopting one of those would make it
-    /// refuse the current leader, and all members of that roster may have been replaced since.
+    /// A new member replays the log, which contains rosters from before it was added. Adopting one of those would make
+    /// it refuse the current leader, and all members of that roster may have been replaced since.
     pub(crate) fn supersedes(&self, known: &Self, key: &Name) -> bool {
         let mut keys = self.peers.iter().map(|peer| &peer.key).chain(&self.retired);
         self.version > known.version && (known.version > 0 || keys.any(|listed| listed == key))
@@ -48,13 +50,14 @@ impl From<&Roster> for Directory {
     }
 }
 
-/// A controller that has this file never founds a cluster, even with an empty data directory.
+/// The content of the member file. A controller that has this file never founds a cluster, even with an empty data
+/// directory.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct MemberFile {
     /// Raft node ID.
     pub id: u64,
     pub name: Name,
-    /// Its store; none before the first start.
+    /// The ID of its store; `None` before the first start.
     pub store: Option<StoreId>,
     pub directory: Directory,
 }

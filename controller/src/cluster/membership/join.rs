@@ -43,10 +43,10 @@ pub struct Join {
     pub witness: bool,
 }
 
-/// Joins, and returns this controller's name. It becomes a member with `holdfastctl cluster add`.
+/// Joins the cluster and returns this controller's name. It becomes a member only with `holdfastctl cluster add`.
 ///
 /// # Errors
-/// When the token is refused, the cluster is unreachable, or this host already has an identity.
+/// If the token is refused, the cluster is unreachable, or this host already has an identity.
 pub async fn join(args: &Join) -> Result<Name> {
     let token = JoinToken::load(&args.token_file).map_err(lift)?;
     if token.role != Role::Controller {
@@ -87,7 +87,7 @@ pub async fn join(args: &Join) -> Result<Name> {
             ),
         ));
     }
-    // Before the token is used, so that a permission error does not waste it.
+    // Write files before using the token, so that a permission error does not waste it.
     let key = peer::generate(token.cluster).map_err(lift)?;
     durable::create_private_dir(&dir)
         .and_then(|()| key.save(&dir.join(PEER_KEY_FILE)))
@@ -156,7 +156,8 @@ pub async fn join(args: &Join) -> Result<Name> {
     Ok(token.name)
 }
 
-/// Gives files that root has written to the owner of the state directory. systemd does so only if that directory is new.
+/// Transfers the files that root has written to the owner of the state directory. systemd does this only if that
+/// directory is new.
 fn inherit_owner(dir: &Path) -> std::io::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Raises the cluster level. Every member locks out older programs before the entry that raises it is proposed.
+//! Raises the cluster level. Every member locks out older versions before the entry that raises it is proposed.
 
 use super::conflict;
 use crate::{
@@ -17,9 +17,9 @@ use crate::{
 use std::sync::Arc;
 
 impl LocalMember {
-    /// Raises the cluster to this program's level, and returns the previous level.
+    /// Raises the cluster to this version's level, and returns the previous level.
     pub(crate) async fn upgrade(self: &Arc<Self>, catalog: &Catalog, actor: Actor) -> Result<u8> {
-        let _alone = self.reconfiguring.lock().await;
+        let _guard = self.reconfiguring.lock().await;
         let Some(roster) = catalog.read().await?.roster()? else {
             return Ok(CLUSTER_LEVEL);
         };
@@ -56,7 +56,7 @@ impl LocalMember {
         Ok(roster.level)
     }
 
-    /// Durably locks programs below `level` out of this member's state.
+    /// Durably prevents versions below `level` from opening this member's state.
     pub(crate) async fn raise_level(&self, level: u8) -> Result<()> {
         if level > CLUSTER_LEVEL {
             return Err(conflict(format!(

@@ -16,7 +16,7 @@ use holdfast_core::{ErrorKind, StoreId};
 use holdfast_store::MemStore;
 use tokio::time::sleep;
 
-/// Stands for the store in the member file of a witness that has started before.
+/// The placeholder store ID in the member file of a witness that has started before.
 pub(crate) const NO_STORE: StoreId = StoreId([0; 16]);
 
 /// Checks that this controller joined as a witness and still has its log. Returns a store that stays empty.
@@ -51,8 +51,9 @@ pub(crate) async fn open(config: &Config, node: &Node, file: &mut MemberFile) ->
     Ok(MemStore::new(NO_STORE, 0))
 }
 
-/// A witness wins an election when it has the longest surviving log. It replicates that log and hands over as soon as
-/// another member can serve. Returns only when this member has been removed.
+/// Hands leadership over whenever this witness has it. A witness wins an election when it has the longest surviving
+/// log; it replicates that log and hands over as soon as another member can serve. Returns only when this member has
+/// been removed.
 pub(crate) async fn supervise(member: &LocalMember) -> Result<()> {
     loop {
         check_not_retired(member)?;

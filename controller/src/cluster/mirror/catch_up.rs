@@ -24,34 +24,36 @@ use tokio_util::sync::CancellationToken;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause after a failed pass.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// First pause before lost objects are searched for again. It doubles, and the hourly scan bounds it.
+/// Initial delay before lost objects are searched for again. It doubles each time, and is bounded by the hourly scan.
 const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Objects in memory at a time.
+/// Maximum number of objects that are fetched, and held in memory, at once.
 const TRANSFERS: usize = 2;
 const HOUR_MS: u64 = 3600 * 1000;
-/// A follower reads one of this many shares of its store each hour: all of it in 30 days.
+/// A follower's store is divided into this many shares. It scrubs one per hour, and thus everything in 30 days.
 const SCRUB_SHARES: u64 = 30 * 24;
 
 impl LocalCopy {
-    /// Compares the store with the catalog and repairs it. Objects selected by `reads` are also read and hashed.
+    /// Compares the store with the catalog and repairs it. Objects selected by `should_read` are also read and hashed.
     pub(crate) async fn scan(
         &self,
-        reads: impl Fn(&Object) -> bool + Copy + Send + Sync + 'static,
+        should_read: impl Fn(&Object) -> bool + Copy + Send + Sync + 'static,
     ) -> Result<ScanOutcome> {
         let mut unrepaired = self.unrepaired.lock().await;
         let lost = self.lost.lock().clone();
         let is_follower = self.gate.try_read().is_ok();
-        // Before the listing: an object registered during the scan must not count as checked.
+        // Read before the listing, so that an object registered during the scan does not count as checked.
         let index = self.view.applied_index();
-        let missing = self.find_missing(&unrepaired, reads).await?;
+        let missing = self.find_missing(&unrepaired, should_read).await?;
         unrepaired.clone_from(&missing);
         let was_in_sync = self.is_in_sync()?;
         let was_lost: std::collections::HashSet<_> = lost.iter().map(|object| object.kind).collect();
-        let new = || missing.iter().filter(|object| !was_lost.contains(&object.kind));
+        let newly_missing = || missing.iter().filter(|object| !was_lost.contains(&object.kind));
         {
             let mut state = self.state.lock();
-            (state.missing, state.missing_bytes) =
-                (new().count() as u64, new().map(|object| object.len).sum());
+            (state.missing, state.missing_bytes) = (
+                newly_missing().count() as u64,
+                newly_missing().map(|object| object.len).sum(),
+            );
             state.is_verified = true;
             if state.missing > 0 {
                 state.filled = 0;
@@ -63,7 +65,7 @@ impl LocalCopy {
             }
         }
         let (mut repaired, mut still_lost) = (0, Vec::new());
-        // In catalog order, packs before roots, so that the store stays usable for `recover`.
+        // Fetch in catalog order, packs before roots, so that the store stays usable for `recover`.
         let mut fetches = stream::iter(missing)
             .map(|object| async move { (object, self.fetch(object).await) })
             .buffered(TRANSFERS);
@@ -99,7 +101,8 @@ impl LocalCopy {
             let mut state = self.state.lock();
             (state.missing, state.lost) = (0, lost);
         }
-        // After the packs, because the active member's tails lack the frames that pages cover.
+        // Stream tails are copied after the packs, because the active member's tails omit frames that are already in
+        // pages.
         if is_follower && (was_in_sync || self.fill_tails(index).await?) {
             self.state.lock().filled = index;
         }
@@ -109,7 +112,7 @@ impl LocalCopy {
     async fn find_missing(
         &self,
         unrepaired: &[Object],
-        reads: impl Fn(&Object) -> bool + Copy + Send + Sync + 'static,
+        should_read: impl Fn(&Object) -> bool + Copy + Send + Sync + 'static,
     ) -> Result<Vec<Object>> {
         let (mut inventory, view) = (objects::list(&*self.store).await?, self.view.clone());
         for object in unrepaired {
@@ -118,12 +121,12 @@ impl LocalCopy {
         let leftovers = Arc::clone(&self.leftovers);
         let suspects = blocking(move || {
             leftovers.note_listed(&view, inventory.keys().copied())?;
-            objects::all(&view, |object| !object.is_in(&inventory) || reads(object))
+            objects::all(&view, |object| !object.is_in(&inventory) || should_read(object))
         })
         .await?;
         let mut missing = Vec::new();
         for object in suspects {
-            // It may have arrived, or been deleted, since the listing.
+            // The object may have arrived, or been deleted, since the listing.
             if self.pending_root(object.kind)?.is_none()
                 && matches!(object.read(&*self.store).await?, Content::Damaged(_))
                 && Object::find(&self.view, object.kind)?.is_some()
@@ -138,13 +141,13 @@ impl LocalCopy {
 struct Progress {
     /// The hour, counted from 1970, of the last scrub.
     scrubbed_hour: u64,
-    /// The `deleted_at` of the roster up to which tombstones were followed.
+    /// The roster's `deleted_at` up to which tombstones have been applied.
     swept: u64,
     scanned_at: Instant,
     lost_retry: Duration,
 }
 
-/// Runs for the life of the process.
+/// Keeps this member's store complete. Runs for the life of the process.
 pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
     let mut progress = Progress {
         scrubbed_hour: member.catalog.now() / HOUR_MS,
@@ -153,7 +156,8 @@ pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
         lost_retry: LOST_RETRY_INTERVAL,
     };
     loop {
-        // Also without a quorum, so that `recover` finds every committed snapshot. A full store must still follow tombstones.
+        // Runs even without a quorum, so that `recover` finds every committed snapshot. A failure does not skip the
+        // pass, because a full store must still apply tombstones.
         let roots = member.copy.restore_pending_roots().await;
         let outcome = pass(&member, &mut progress).await.and(roots);
         let pause = if outcome.is_ok() {
@@ -175,7 +179,7 @@ async fn pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
         return Ok(());
     };
 
-    // A disk that was rolled back agrees with its own, equally old, catalog.
+    // Wait for a current catalog. A disk that was rolled back would agree with its own, equally old, catalog.
     if member
         .confirmed_index()
         .is_none_or(|index| copy.view.applied_index() < index)
@@ -204,7 +208,7 @@ async fn pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     if let Ok(_follower) = copy.gate.try_read() {
         copy.update_index().await?;
     }
-    // Once per garbage collection, because it lists the whole store.
+    // Runs only once per garbage collection, because it lists the whole store.
     if progress.swept < roster.deleted_at
         && Split::read(&copy.view)?.is_none()
         && copy.view.gc_run()?.is_none()
@@ -241,7 +245,8 @@ pub(crate) async fn keep_tails_current(member: Arc<LocalMember>) {
     }
 }
 
-/// Writes key objects and catalog copies to this member's store whenever no tenure does so.
+/// Writes key objects and catalog backups to this member's store while it is a follower. During a tenure, the services
+/// do that.
 pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
     const PROBLEM: &str = "cannot write keys and catalog copies to its store";
     let is_follower = || member.copy.gate.try_read().is_ok();

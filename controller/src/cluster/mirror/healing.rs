@@ -1,4 +1,5 @@
-//! The active member's store as its services see it: an unreadable object is fetched from another member and written back.
+//! Wraps the active member's store for its services: an unreadable object is fetched from another member and written
+//! back.
 
 use super::local_copy::LocalCopy;
 use crate::storage::objects::{Content, Object};
@@ -9,7 +10,7 @@ use std::{path::Path, sync::Arc};
 
 pub(crate) struct HealingStore {
     copy: Arc<LocalCopy>,
-    /// Many readers hit the same corrupt pack at once; one of them fetches it.
+    /// Many readers may hit the same corrupt pack at once, and only one of them should fetch it.
     healing: crate::storage::objects::Locks,
 }
 
@@ -21,13 +22,14 @@ impl HealingStore {
         }
     }
 
-    /// The verified bytes of a registered object, and whether the local store has them now.
+    /// Returns the verified bytes of a registered object, repairing it if necessary, and whether the local store now
+    /// has them.
     async fn intact(&self, name: &ObjectName) -> Option<(Bytes, bool)> {
         if !self.copy.peers.is_clustered() {
             return None;
         }
         let object = Object::find(&self.copy.view, name.kind()?).ok()??;
-        let _alone = self.healing.lock(&object).await;
+        let _guard = self.healing.lock(&object).await;
         let is_pending = self.copy.pending_root(object.kind).ok()?.is_some();
         if let Ok(Content::Whole(bytes)) = object.read(&*self.copy.store).await {
             return Some((bytes, true));

@@ -1,8 +1,9 @@
-//! Objects in a follower's store that the catalog does not know.
+//! Tracks and removes objects in a follower's store that are not in the catalog.
 //!
-//! A pack is mirrored before it is registered, so an interrupted upload leaves one without a tombstone. The active member
-//! keeps every pack that it may still register, so a follower deletes those that the active member no longer has. A root is
-//! stored only after its commit, so an unknown one is a backup that the catalog has lost. Nothing is deleted then.
+//! A pack is mirrored before it is registered, so an interrupted upload leaves a pack without a tombstone. The active
+//! member keeps every pack that it may still register, so a follower deletes those that the active member no longer
+//! has. A root is stored only after its commit, so an unknown root is a backup that the catalog has lost. In that case
+//! nothing is deleted.
 
 use crate::{
     catalog::{CatalogView, Queries as _, split::Split},
@@ -19,30 +20,31 @@ use tokio::{
     time::sleep,
 };
 
-/// The problem of a member with unknown roots.
+/// The problem reported by a member with unknown roots.
 pub(crate) const UNKNOWN_ROOTS: &str = "its store has backups that the catalog lacks";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Most objects that are tracked. The hourly scan finds further ones again.
+/// Maximum number of tracked objects. The hourly scan finds the others again.
 const TRACKED_MAX: usize = 50_000;
 
 /// The objects that were unregistered when they were last written or listed.
 #[derive(Default)]
 pub(super) struct Leftovers {
-    /// True if the object was not written again since the active member was last asked about it.
+    /// The value is true if the object has not been rewritten since the active member was last asked about it.
     objects: Mutex<HashMap<ObjectKind, bool>>,
-    /// Shared by mirrored writes, and exclusive for a deletion.
+    /// Mirrored writes hold this lock shared; a deletion holds it exclusively.
     writes: RwLock<()>,
 }
 
 impl Leftovers {
-    /// Tracks an object, which is not deleted while the guard exists, nor because of an earlier answer.
+    /// Tracks an object that is being written. It is not deleted while the guard exists, nor on the basis of an earlier
+    /// answer from the active member.
     pub(super) async fn begin_write(&self, kind: ObjectKind) -> RwLockReadGuard<'_, ()> {
         let guard = self.writes.read().await;
         self.track(vec![kind]);
         guard
     }
 
-    /// Tracks the unknown ones among the objects of a store. Blocks on the catalog.
+    /// Tracks the listed objects that are not in the catalog. Blocks on catalog reads.
     pub(super) fn note_listed(
         &self,
         view: &CatalogView,
@@ -61,14 +63,15 @@ impl Leftovers {
     fn track(&self, kinds: Vec<ObjectKind>) {
         let mut objects = self.objects.lock();
         for kind in kinds {
-            // Roots protect the packs, so none is left out. They are bounded by the store's listing.
+            // An unknown root protects the packs from deletion, so roots are always tracked. The store's listing bounds
+            // their number.
             if objects.len() < TRACKED_MAX || objects.contains_key(&kind) || is_root(kind) {
                 objects.insert(kind, false);
             }
         }
     }
 
-    /// Forgets the objects that the catalog has come to know, and returns the others.
+    /// Stops tracking the objects that are now in the catalog, and returns the others.
     fn begin_sweep(&self, view: &CatalogView) -> Result<Vec<ObjectKind>> {
         let tracked: Vec<ObjectKind> = self.objects.lock().keys().copied().collect();
         let mut unknown = Vec::new();
@@ -84,7 +87,7 @@ impl Leftovers {
     }
 }
 
-/// Runs for the life of the process.
+/// Periodically removes unregistered packs. Runs for the life of the process.
 pub(crate) async fn keep_swept(member: Arc<LocalMember>) {
     loop {
         sleep(SWEEP_INTERVAL).await;
@@ -96,7 +99,7 @@ pub(crate) async fn keep_swept(member: Arc<LocalMember>) {
 }
 
 impl LocalMember {
-    /// On the active member: the objects that are neither in its store nor in the catalog.
+    /// Returns the named objects that are neither in this member's store nor in the catalog. Runs on the active member.
     pub(crate) async fn find_unused(&self, names: Vec<String>) -> Result<Vec<String>> {
         let mut absent = Vec::new();
         for name in names {
@@ -105,7 +108,7 @@ impl LocalMember {
                 absent.extend(name.kind());
             }
         }
-        // After the store, so that it includes all that an earlier tenure has registered.
+        // Read the catalog after the store, so that it includes everything that an earlier tenure has registered.
         let view = self.catalog.read().await?;
         if !self.is_active() {
             return Err(Error::Unavailable("this controller is not active".into()));
@@ -149,7 +152,7 @@ impl LocalMember {
             )
         });
         self.set_problem(UNKNOWN_ROOTS, cause);
-        // An unregistered pack may also hold what a damaged one has lost.
+        // An unregistered pack may contain blobs that a damaged pack has lost.
         if unused.is_empty() || roots > 0 || !view.damaged_packs(None)?.is_empty() {
             return Ok(());
         }
@@ -157,8 +160,8 @@ impl LocalMember {
             let Ok(_follower) = copy.gate.try_read() else {
                 break;
             };
-            let _alone = copy.leftovers.writes.write().await;
-            // A tenure of this member writes packs without tracking them.
+            let _writes_blocked = copy.leftovers.writes.write().await;
+            // If this member has had a tenure since, it wrote packs without tracking them.
             let is_current = view.roster()?.is_some_and(|now| now.tenure == roster.tenure);
             let is_unchanged = copy.leftovers.objects.lock().get(&kind) == Some(&true);
             if is_current && is_unchanged && !is_known(&view, kind)? {

@@ -1,4 +1,4 @@
-//! This member's store and chunk index, as a copy of what the catalog has registered.
+//! This member's store and chunk index, which hold a copy of every object that the catalog has registered.
 
 use super::leftovers::Leftovers;
 use crate::{
@@ -25,7 +25,8 @@ use std::{
     },
 };
 
-/// A follower keeps this fraction of its reserve free. The leader stops earlier, so equal disks refuse at the leader first.
+/// A follower keeps only its reserve divided by this number free. With equal disks, the leader therefore refuses writes
+/// first.
 pub(super) const RESERVE_DIVISOR: u64 = 4;
 
 pub(crate) struct LocalCopy {
@@ -35,8 +36,8 @@ pub(crate) struct LocalCopy {
     pub peers: Arc<Peers>,
     pub tails: StreamTails,
     pub reserve: Option<u64>,
-    /// A tenure holds this exclusively until its last task has stopped. Its garbage collector may still be about to delete
-    /// a pack that it saw unregistered, so nothing written before then can be relied on.
+    /// A tenure holds this lock exclusively until its last task has stopped. Its garbage collector may still be about
+    /// to delete a pack that it saw unregistered, so nothing written before then can be relied on.
     pub gate: Arc<tokio::sync::RwLock<()>>,
     pub state: Mutex<CopyState>,
     /// Objects of which no intact copy was found.
@@ -46,9 +47,9 @@ pub(crate) struct LocalCopy {
     pub leftovers: Arc<Leftovers>,
     /// Packs registered up to this entry are indexed.
     indexed: AtomicU64,
-    /// Lowers `indexed` at the next update, because an older pack has arrived.
+    /// The value to which the next update lowers `indexed`, because an older pack has arrived.
     reindex_after: AtomicU64,
-    /// The `deleted_at` of the roster that the index reflects.
+    /// The roster's `deleted_at` that the index reflects.
     dropped: Mutex<Option<u64>>,
 }
 
@@ -98,9 +99,9 @@ impl LocalCopy {
         Ok(self.store.begin_upload().await?)
     }
 
-    /// Completes a write for the leader. Success makes this member a holder of the object.
+    /// Completes a mirrored write from the leader. On success, this member counts as a holder of the object.
     pub(crate) async fn hold(&self, kind: ObjectKind, upload: Box<dyn Upload>) -> Result<()> {
-        let not_ready = |why| Error::refused(ErrorKind::Unavailable, why);
+        let not_ready = |reason| Error::refused(ErrorKind::Unavailable, reason);
         let _follower = self
             .gate
             .try_read()
@@ -114,7 +115,7 @@ impl LocalCopy {
         self.note_arrival(kind).map(drop)
     }
 
-    /// Returns whether the object is registered, and has it indexed if so.
+    /// Returns whether the object is registered, and if so schedules it for indexing.
     fn note_arrival(&self, kind: ObjectKind) -> Result<bool> {
         let object = Object::find(&self.view, kind)?;
         if let Some(index) = object.and_then(|object| object.index) {
@@ -136,7 +137,7 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// Writes the committed roots that so far only the catalog has.
+    /// Writes the committed roots that so far exist only in the catalog.
     pub(super) async fn restore_pending_roots(&self) -> Result<()> {
         for root in self.view.all::<PendingRoot>(&[keys::PENDING_ROOT])? {
             let kind = ObjectKind::Root(root.vault, root.id);
@@ -154,11 +155,11 @@ impl LocalCopy {
         }
     }
 
-    /// An intact copy from the catalog or another member. None if the leader, an in-sync member and a majority of the
-    /// voters have none.
+    /// Fetches an intact copy from the catalog or another member. Returns `None` if the leader, an in-sync member and a
+    /// majority of the voters all lack one.
     ///
     /// # Errors
-    /// `Unavailable` if too few members answered to tell.
+    /// `Unavailable` if too few members answered to decide.
     pub(super) async fn fetch(&self, object: Object) -> Result<Option<Bytes>> {
         if let Some(root) = self.pending_root(object.kind)? {
             return Ok(Some(root.bytes.into()));
@@ -185,7 +186,7 @@ impl LocalCopy {
                 Err(error) => tracing::debug!(%name, node = peer.id, %error, "cannot copy an object"),
             }
         }
-        // A witness and a lagging member are a majority, but neither was ever required to have the object.
+        // A witness and a lagging member form a majority, but neither was ever required to have the object.
         let is_majority = self.view.roster()?.is_some_and(|roster| {
             (&roster.voters() & &lacking).len() >= roster.quorum()
                 && lacking.iter().any(|id| roster.is_in_sync(*id))
@@ -196,7 +197,7 @@ impl LocalCopy {
                 format!("no reachable member has {name}"),
             ));
         }
-        // Most blobs of a corrupt pack are still readable.
+        // Keep a corrupt copy rather than none, because most of its blobs are still readable.
         if let Some(bytes) = corrupt
             && self.is_known_corrupt(&object)?
             && self.store.head(&name).await?.is_none()
@@ -213,7 +214,7 @@ impl LocalCopy {
         }
     }
 
-    /// Brings the chunk index up to date. The caller holds the gate.
+    /// Brings the chunk index up to date. The caller holds `gate`.
     pub(crate) async fn update_index(&self) -> Result<()> {
         let applied = self.view.applied_index();
         let deleted_at = self.view.roster()?.map(|roster| roster.deleted_at);
@@ -250,7 +251,7 @@ impl LocalCopy {
                 .transpose()
         });
         let dead: Vec<ObjectKind> = blocking(|| dead.collect()).await?;
-        // Checked after the tombstones were read, so it covers every pack registered before them.
+        // Checked after the tombstones were read, so that it covers every pack registered before them.
         if !self.is_in_sync()? {
             return Ok(false);
         }

@@ -1,4 +1,5 @@
-//! A follower's side of mirroring stream tails: accepts the active member's frames and files, and asks for those that it lacks.
+//! A follower's side of mirroring stream tails: accepts frames and files from the active member, and requests missing
+//! ones.
 
 use super::local_copy::{LocalCopy, RESERVE_DIVISOR};
 use crate::{
@@ -19,11 +20,11 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::RwLockReadGuard, time::sleep};
 use tonic::Streaming;
 
-/// Time for the active member to copy all tails. Each transfer has its own timeout.
+/// Timeout for the active member to copy all tails. Each transfer also has its own timeout.
 const FILL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl LocalCopy {
-    /// The tails of this member.
+    /// Lists this member's intact stream tails.
     pub(crate) fn list_tails(&self) -> Vec<TailCopy> {
         let tails = self.tails.all();
         let copies = tails.iter().map(|tail| (tail, tail.state()));
@@ -46,7 +47,8 @@ impl LocalCopy {
         Ok(tail.with_log(|log| log.export()).await?.into())
     }
 
-    /// Returns whether the frames are durable here. If not, this copy differs from the active member's and must be replaced.
+    /// Appends frames, and returns whether they are durable here. If not, this copy differs from the active member's
+    /// and must be replaced.
     pub(crate) async fn append_to_tail(
         &self,
         tenure: u64,
@@ -64,7 +66,7 @@ impl LocalCopy {
             .await
     }
 
-    /// Receives the active member's file.
+    /// Replaces a tail with the file that the active member sends.
     pub(crate) async fn replace_tail(
         &self,
         tenure: u64,
@@ -87,10 +89,11 @@ impl LocalCopy {
             .await
     }
 
-    /// Has the active member update all tails of this member, and include it in every later append. Returns false if no member
-    /// can do so now. `index` is the highest index that this member may then report as filled.
+    /// Asks the active member to update all of this member's tails, and to include this member in every later append.
+    /// Returns false if no member can do so now. `index` is the highest index that this member may then report as
+    /// filled.
     pub(super) async fn fill_tails(&self, index: u64) -> Result<bool> {
-        // Read after the index, so that the index precedes every later tenure.
+        // The roster is read after the index, so that the index precedes every later tenure.
         let (Some(roster), Some((leader, report))) = (self.view.roster()?, self.peers.leader()) else {
             return Ok(false);
         };
@@ -114,14 +117,15 @@ impl LocalCopy {
         }
     }
 
-    /// The fence: refuses a deposed leader, and everyone while this member's own tenure may still change the files.
+    /// Fences writes: refuses a deposed leader, and refuses any sender while this member's own tenure may still change
+    /// the files.
     fn accept_from(&self, tenure: u64) -> Result<RwLockReadGuard<'_, ()>> {
-        let refuse = |why| Error::refused(ErrorKind::Unavailable, why);
+        let refuse = |reason| Error::refused(ErrorKind::Unavailable, reason);
         let follower = self
             .gate
             .try_read()
             .map_err(|_| refuse("it is, or just was, the leader"))?;
-        // After a restart, the catalog can lack a tenure that it had before.
+        // After a restart, the catalog may not yet show a tenure that it showed before.
         if !self.state.lock().is_verified {
             return Err(refuse("it is checking its store"));
         }
@@ -139,7 +143,8 @@ impl LocalCopy {
     }
 }
 
-/// Runs for the life of the process. A member that lacks packs keeps its frames, because it may lack the pages that cover them.
+/// Trims the frames that pages cover, for the life of the process. A member that lacks packs keeps its frames, because
+/// it may lack those pages.
 pub(crate) async fn keep_trimmed(copy: Arc<LocalCopy>) -> Result<()> {
     let is_complete = || {
         let counts = |roster: Roster| roster.is_in_sync(copy.peers.id) && copy.state.lock().missing == 0;
@@ -149,7 +154,8 @@ pub(crate) async fn keep_trimmed(copy: Arc<LocalCopy>) -> Result<()> {
     Ok(())
 }
 
-/// A newer leader can write to a member before that member has applied its activation.
+/// Refuses to overwrite a tail from a later tenure. A newer leader can write to a member before that member has applied
+/// the leader's activation.
 fn check_not_newer(tail: &Tail, tenure: u64) -> Result<()> {
     if tail.version().tenure > tenure {
         return Err(Error::refused(ErrorKind::Unavailable, "the leader has changed"));

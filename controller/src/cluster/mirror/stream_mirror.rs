@@ -33,7 +33,7 @@ use std::{
 use tokio::{runtime::Handle, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-/// How long a new leader tries to compare its tails with those of a member that is reachable but does not answer.
+/// How long a new leader tries to compare its tails with those of a reachable member that does not answer.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the repair of a damaged tail is attempted.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ const RESERVE_DIVISOR: u64 = 2;
 /// A member, and whether it has the tail's current version.
 type Answer<'a> = (&'a Member, Result<bool>);
 
-/// Exists for one tenure.
+/// Mirrors stream tails to the other members. Exists for one tenure.
 pub(crate) struct StreamMirror {
     copy: Arc<LocalCopy>,
     catalog: Catalog,
@@ -72,14 +72,14 @@ impl StreamMirror {
         mirror
     }
 
-    /// The tails, once they can be served.
+    /// Returns the tails, after waiting until they can be served.
     pub(crate) async fn tails(&self) -> &StreamTails {
         self.compared.cancelled().await;
         &self.copy.tails
     }
 
-    /// Prepares a tail for a new writer: afterwards, all members that are not bypassed have the same frames. `sites` must each
-    /// have an in-sync copy.
+    /// Prepares a tail for a new writer. Afterwards, all members that are not bypassed have the same frames. Each of
+    /// `sites` must have an in-sync copy.
     pub(crate) async fn open(
         &self,
         writer: &WriterSlot,
@@ -90,7 +90,7 @@ impl StreamMirror {
         let _order = tail.order.lock().await;
         writer.check()?;
         let (tenure, memory) = (self.tenure, &self.copy.tails.internal);
-        // Finds damage first, so that it is repaired before the other copies are replaced.
+        // Read the tail first to find damage, so that it is repaired before the other copies are replaced.
         let permit = memory.take(tail.bytes()).await?;
         tail.with_log(|log| log.read().map(drop)).await?;
         drop(permit);
@@ -109,7 +109,8 @@ impl StreamMirror {
         Ok(tail.version())
     }
 
-    /// Returns the new version once the frames may be acknowledged. After an error, the writer must open the tail again.
+    /// Appends frames, and returns the new version once they may be acknowledged. After an error, the writer must open
+    /// the tail again.
     pub(crate) async fn append(
         &self,
         writer: &WriterSlot,
@@ -165,7 +166,7 @@ impl StreamMirror {
         Ok(next)
     }
 
-    /// The frames of a tail. If it is damaged and cannot be repaired now, also what is wrong with it.
+    /// Returns the frames of a tail, and a description of the damage if it cannot be repaired now.
     pub(crate) async fn read(&self, tail: &Arc<Tail>) -> Result<(Vec<Frame>, Option<String>)> {
         let read = || tail.with_log(|log| Ok((log.read()?, log.state().problem())));
         let found = read().await?;
@@ -177,12 +178,13 @@ impl StreamMirror {
         read().await
     }
 
-    /// Updates all tails of a member, which may then report `index` as filled. Returns false if its tenure is not this one.
+    /// Updates all tails of a member, which may then report `index` as filled. Returns false if `tenure` is not the
+    /// current one.
     pub(crate) async fn fill(self: Arc<Self>, id: u64, tenure: u64, index: u64) -> Result<bool> {
         if tenure != self.tenure {
             return Ok(false);
         }
-        // On the runtime of the tenure, so that it ends with it.
+        // Spawn on the tenure's runtime, so that the task ends with the tenure.
         let runtime = self.runtime.clone();
         let filled = runtime
             .spawn(async move { self.fill_member(id, index).await })
@@ -196,9 +198,9 @@ impl StreamMirror {
         let roster = self.copy.view.roster()?;
         let member = roster.as_ref().and_then(|roster| roster.member(id));
         let member = member.ok_or_else(|| Error::refused(ErrorKind::Unavailable, "not a member"))?;
-        // It may have been unreachable when the tenure began.
+        // The member may have been unreachable when the tenure began.
         self.adopt_newer(id).await?;
-        // Before the listing: every later append, to an old or a new tail, includes the member.
+        // Record the member before listing the tails, so that every later append, to an old or a new tail, includes it.
         {
             let mut joined = self.joined.lock();
             let known = joined.entry(id).or_default();
@@ -230,13 +232,14 @@ impl StreamMirror {
         others.filter(|member| !self.is_bypassed(member)).collect()
     }
 
-    /// Any member may have been filled by an earlier leader, up to the start of this tenure.
+    /// Whether writes skip this member. An earlier leader may have filled any member up to the start of this tenure.
     fn is_bypassed(&self, member: &Member) -> bool {
         let joined = self.joined.lock().get(&member.peer.id).copied().unwrap_or(0);
         member.is_failed || member.missed > joined.max(self.tenure).max(member.filled)
     }
 
-    /// Completes a write: replaces the copies that differ, and bypasses the members that fail, if enough others have it.
+    /// Completes a write: replaces the copies that differ and, if enough members hold the data, bypasses those that
+    /// failed.
     async fn settle(
         &self,
         tail: &Arc<Tail>,
@@ -254,7 +257,8 @@ impl StreamMirror {
                 Err(error) => failures.push((member, error)),
             }
         }
-        // First, because a member that has missed nothing acknowledged should stay able to take over.
+        // Check before bypassing, because a member that has missed no acknowledged data should remain able to take
+        // over.
         check_holders(roster, &holders, sites, &failures)?;
         for (member, error) in &failures {
             self.bypass(member, error).await?;
@@ -308,7 +312,7 @@ impl StreamMirror {
             .map_err(|error| Error::Unavailable(error.to_string()))
     }
 
-    /// Runs for the whole tenure.
+    /// Compares the tails with the other members', then repairs damaged ones. Runs for the whole tenure.
     async fn keep_repaired(self: Arc<Self>) {
         for peer in self.copy.peers.others() {
             let mut backoff = Backoff::within(COMPARE_TIMEOUT).at_most(POLL_INTERVAL * 4);
@@ -328,7 +332,8 @@ impl StreamMirror {
         }
     }
 
-    /// Copies the tails of which a reachable in-sync member has a later version. A file can lose its end undetectably.
+    /// Copies the tails of which a reachable in-sync member has a later version. This is needed because a truncated
+    /// local file cannot be detected.
     async fn adopt_newer(&self, id: u64) -> Result<()> {
         let (roster, report) = (self.copy.view.roster()?, self.copy.peers.reachable().remove(&id));
         let member = roster.as_ref().and_then(|roster| roster.member(id));
@@ -336,12 +341,12 @@ impl StreamMirror {
         let Some(member) = member.filter(|member| member.is_in_sync() && is_usable) else {
             return Ok(());
         };
-        for theirs in self.list(member).await? {
-            let tail = self.copy.tails.entry(&tail_id(&theirs.name)?)?;
+        for remote in self.list(member).await? {
+            let tail = self.copy.tails.entry(&tail_id(&remote.name)?)?;
             let _order = tail.order.lock().await;
-            // Once it was opened in this tenure, another copy can only have additional frames that were never acknowledged.
-            if tail.version().tenure < self.tenure && !tail.state().has(theirs.version) {
-                self.adopt(&tail, member, &theirs).await?;
+            // Once a tail was opened in this tenure, any additional frames in another copy were never acknowledged.
+            if tail.version().tenure < self.tenure && !tail.state().has(remote.version) {
+                self.adopt(&tail, member, &remote).await?;
             }
         }
         Ok(())
@@ -356,8 +361,8 @@ impl StreamMirror {
         }
     }
 
-    /// Replaces a damaged tail with another member's. A loss is accepted only when every member that may have the frames has
-    /// answered. The caller holds the tail's order.
+    /// Replaces a damaged tail with another member's copy. A loss is accepted only when every member that may have the
+    /// frames has answered. The caller holds the tail's `order` lock.
     async fn repair(&self, tail: &Arc<Tail>) -> Result<()> {
         if !tail.is_damaged() {
             return Ok(());
@@ -369,7 +374,7 @@ impl StreamMirror {
             if member.peer.id == self.copy.peers.id || member.is_failed {
                 continue;
             }
-            let theirs = match self.list(member).await {
+            let remote = match self.list(member).await {
                 Ok(copies) => copies.into_iter().find(|copy| copy.name == name),
                 Err(_) => {
                     if member.is_voter || member.is_in_sync() {
@@ -378,15 +383,15 @@ impl StreamMirror {
                     None
                 }
             };
-            if let Some(theirs) = theirs {
-                let rank = (member.is_in_sync(), theirs.version);
+            if let Some(remote) = remote {
+                let rank = (member.is_in_sync(), remote.version);
                 if best.as_ref().is_none_or(|(known, ..)| *known < rank) {
-                    best = Some((rank, member, theirs));
+                    best = Some((rank, member, remote));
                 }
             }
         }
-        if let Some(((true, _), member, theirs)) = &best {
-            return self.adopt(tail, member, theirs).await;
+        if let Some(((true, _), member, remote)) = &best {
+            return self.adopt(tail, member, remote).await;
         }
         if let Some(member) = silent {
             let text = format!(
@@ -398,10 +403,10 @@ impl StreamMirror {
         let best = best.filter(|((_, version), ..)| *version > tail.version());
         let len = tail
             .bytes()
-            .saturating_add(best.as_ref().map_or(0, |(.., theirs)| theirs.len));
+            .saturating_add(best.as_ref().map_or(0, |(.., remote)| remote.len));
         let _memory = self.copy.tails.internal.take(len).await?;
         let outdated = match &best {
-            Some((_, member, theirs)) => Some(self.pull(member, theirs).await?),
+            Some((_, member, remote)) => Some(self.pull(member, remote).await?),
             None => None,
         };
         let (tenure, number) = (self.tenure, self.next_writer(tail));
@@ -416,17 +421,17 @@ impl StreamMirror {
             .await
     }
 
-    async fn pull(&self, member: &Member, theirs: &TailCopy) -> Result<Bytes> {
-        let (peers, name) = (&self.copy.peers, format!("{TAIL_DIR}/{}", theirs.name));
+    async fn pull(&self, member: &Member, remote: &TailCopy) -> Result<Bytes> {
+        let (peers, name) = (&self.copy.peers, format!("{TAIL_DIR}/{}", remote.name));
         peers
             .while_reachable(member.peer.id, peers.pull(&member.peer, &name))
             .await
     }
 
-    async fn adopt(&self, tail: &Arc<Tail>, member: &Member, theirs: &TailCopy) -> Result<()> {
-        let _memory = self.copy.tails.internal.take(theirs.len).await?;
-        let (bytes, claim) = (self.pull(member, theirs).await?, theirs.claim);
-        // The active member must be able to serve restores with a full store.
+    async fn adopt(&self, tail: &Arc<Tail>, member: &Member, remote: &TailCopy) -> Result<()> {
+        let _memory = self.copy.tails.internal.take(remote.len).await?;
+        let (bytes, claim) = (self.pull(member, remote).await?, remote.claim);
+        // Use no reserve, because the active member must be able to serve restores with a full store.
         let reserve = Reserve {
             configured: Some(0),
             divisor: 1,
@@ -437,7 +442,8 @@ impl StreamMirror {
         Ok(())
     }
 
-    /// A number above that of every earlier writer in this tenure. A single controller keeps its tenure across restarts.
+    /// Returns a writer number above that of every earlier writer in this tenure. A single controller keeps its tenure
+    /// across restarts.
     fn next_writer(&self, tail: &Tail) -> u64 {
         let mut last = self.last_writer.lock();
         *last = tail.version().writer.max(*last).saturating_add(1);

@@ -1,11 +1,11 @@
-//! The extent of the streamed data that is in a tail and not yet in the catalog.
+//! The ranges of streamed data that are in a stream tail and not yet in the catalog.
 
 use crate::cluster::LocalMember;
 use holdfast_core::{SourceRef, StreamRange};
 use holdfast_postgres::Generation;
 use std::sync::Arc;
 
-/// Reports the spans in this controller's tails. The default has none, like a secondary store.
+/// Reports the spans in this controller's stream tails. The default value reports none, as for a secondary store.
 #[derive(Clone, Default)]
 pub struct TailSpans(Option<Arc<LocalMember>>);
 

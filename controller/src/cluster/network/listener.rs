@@ -1,4 +1,5 @@
-//! The controller's one port. It routes each connection to the peer service, to the local tenure, or to the leader.
+//! Listens on the controller's single port, and routes each connection to the peer service, to this member's services,
+//! or to the leader.
 
 use super::{peers::POLL_INTERVAL, service};
 use crate::{
@@ -23,13 +24,13 @@ use tonic::service::Routes;
 
 /// How long a connection waits for an election. Clients give up after `limits::CONNECT_TIMEOUT`.
 const HOLD_MAX: Duration = Duration::from_secs(8);
-/// How long it waits during a longer outage: enough for the client to prefer any member that does serve.
+/// How long a connection waits during a longer outage: long enough for the client to prefer any member that does serve.
 const HOLD_MIN: Duration = Duration::from_secs(2);
-/// Most connections that have not sent a byte yet; the oldest is dropped.
+/// Maximum number of connections that have not sent a byte yet. The oldest is dropped.
 const SILENT_MAX: usize = limits::HANDSHAKES_MAX;
-/// Pause before that, so that a reconnecting fleet does not evict its own connections.
+/// Delay before a silent connection is dropped, so that a reconnecting fleet does not evict its own connections.
 const EVICTION_PAUSE: Duration = Duration::from_millis(4);
-/// Connections queued for an acceptor.
+/// Maximum number of connections queued for an acceptor.
 pub(crate) const ACCEPT_QUEUE: usize = 64;
 
 /// Serves the connections from a queue. They are passed as standard sockets, because they may change runtimes.
@@ -52,7 +53,7 @@ pub(crate) async fn serve_queue(
     acceptor.serve(next, routes, stop).await;
 }
 
-/// Accepts connections until it is dropped.
+/// Accepts connections until the future is dropped.
 pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> Result<()> {
     let acceptor = Acceptor::for_peers(&member.peers.key, member.peers.clone()).map_err(lift)?;
     let (peers, queue) = mpsc::channel(ACCEPT_QUEUE);
@@ -63,7 +64,7 @@ pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> R
         service::routes(Arc::clone(&member)),
         CancellationToken::new(),
     ));
-    // For held and relayed connections. Peers need none, so clients cannot crowd them out.
+    // Limits waiting and relayed connections. Peers need no slot, so clients cannot crowd them out.
     let slots = Arc::new(Semaphore::new(limits::CONNECTIONS_MAX));
     let mut silent: VecDeque<CancellationToken> = VecDeque::new();
     loop {
@@ -117,12 +118,12 @@ async fn route(member: &Arc<LocalMember>, mut socket: TcpStream, origin: Origin)
     loop {
         let tenure = local.borrow_and_update().clone();
         if let Some(tenure) = tenure
-            && let Ok(place) = tenure.reserve().await
+            && let Ok(permit) = tenure.reserve().await
         {
             if origin == Origin::Relay {
                 relay::accept(&mut socket).await?;
             }
-            place.send(socket.into_std()?);
+            permit.send(socket.into_std()?);
             return Ok(());
         }
         // A relayed connection is never relayed again, so there are no loops.
@@ -163,7 +164,7 @@ async fn connect(address: Option<String>) -> TcpStream {
     }
 }
 
-/// Why no member serves, and what the operator can do.
+/// Builds an error that explains why no member is serving, and what the operator can do.
 pub(crate) fn outage(member: &LocalMember) -> Fault {
     let statuses = member.statuses();
     let states: Vec<String> = statuses
@@ -184,7 +185,7 @@ pub(crate) fn outage(member: &LocalMember) -> Fault {
         .collect();
     let is_cut_off =
         !member.report().sees_leader && member.peers.reachable().values().any(|report| report.sees_leader);
-    let what = if is_cut_off {
+    let summary = if is_cut_off {
         "this controller cannot reach the leader"
     } else if member.reaches_quorum() {
         "no controller with a complete copy of the data is ready to lead"
@@ -197,7 +198,7 @@ pub(crate) fn outage(member: &LocalMember) -> Fault {
     } else {
         member.name.as_str()
     };
-    Fault::new(ErrorKind::NoQuorum, format!("{what} ({})", states.join("; "))).with_hint(format!(
+    Fault::new(ErrorKind::NoQuorum, format!("{summary} ({})", states.join("; "))).with_hint(format!(
         "start or reconnect the other controllers. If their addresses have changed, see `holdfastctl cluster set-address --help`. If their site is lost, see `holdfastctl site failover --help`. To restore without them, run on {host}: holdfastctl recover --from {} --kit KIT --list",
         store.display()
     ))

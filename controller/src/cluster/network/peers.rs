@@ -1,4 +1,4 @@
-//! The other members: whom to trust, connections to them, and their latest reports.
+//! The other members of the cluster: their trusted keys, the connections to them, and their latest reports.
 
 use super::protocol::{FRAME_MAX, PushHeader, Report, Request, decode, encode};
 use crate::{
@@ -35,10 +35,11 @@ use tonic::transport::Channel;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A member that has not answered for this long counts as unreachable.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_millis(1500);
-/// A call or transfer that makes no progress for this long fails, although the member still answers polls.
+/// A call or transfer that makes no progress for this long fails, even if the member still answers polls.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Bulk data, stream frames and large batches of entries have their own connections, so that they delay neither heartbeats nor each other.
+/// The purpose of a connection. Bulk data, stream frames and large batches of entries have their own connections, so
+/// that they delay neither heartbeats nor each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Control,
@@ -47,7 +48,7 @@ enum Lane {
     Log,
 }
 
-/// A lane, and the address at which the member was when the connection was made.
+/// A lane, and the member's address when the connection was made.
 type Route = (Lane, String);
 
 pub(crate) struct Peers {
@@ -57,11 +58,12 @@ pub(crate) struct Peers {
     directory: RwLock<Directory>,
     channels: Mutex<BTreeMap<(u64, Route), Channel>>,
     reports: Mutex<BTreeMap<u64, (Instant, Arc<Report>)>>,
-    /// The [`clock_base`] of each member's last report. It outlasts the member, so that two survivors know who is right.
+    /// The [`clock_base`] of each member's last report. It is kept when the member becomes unreachable, so that two
+    /// survivors can tell whose clock is right.
     clocks: Mutex<BTreeMap<u64, i64>>,
     /// Members that no longer have entries which they acknowledged to this one.
     pub reverted: Mutex<BTreeSet<u64>>,
-    /// Connections must outlive the runtime of a tenure.
+    /// The runtime for connections, which must outlive the runtime of a tenure.
     runtime: Handle,
 }
 
@@ -171,11 +173,11 @@ impl Peers {
             .call_within(peer, &Request::Report, SILENCE_MAX)
             .await
             .inspect_err(|_| {
-                // After a partition, a new connection works sooner than TCP retransmits on the old one.
+                // Drop the connections. After a partition, reconnecting is faster than waiting for TCP retransmission.
                 self.channels.lock().retain(|(id, _), _| *id != peer.id);
             })?;
         self.learn(&report.directory);
-        // If this machine was suspended meanwhile, the answer says nothing about the clock.
+        // If this machine was suspended during the call, the reply is useless for comparing clocks.
         if let Some(wall) = report.wall
             && SystemClock.boot().saturating_sub(asked_at) <= SILENCE_MAX
         {
@@ -262,7 +264,7 @@ impl Peers {
         let feed = async move {
             let mut next = Some(encode(header)?);
             while let Some(frame) = next {
-                // If the call has ended, its status says why.
+                // If the call has ended, its status gives the reason.
                 if timeout(stall_timeout, sender.send(frame))
                     .await
                     .map_err(|_| timed_out())?
@@ -286,7 +288,8 @@ impl Peers {
         }
     }
 
-    /// A member's copy of an object or a stream tail, unverified; empty if it has none.
+    /// Downloads a member's copy of an object or a stream tail, without verifying it. The result is empty if the member
+    /// has none.
     pub(crate) async fn pull(&self, peer: &Peer, name: &str) -> Result<Bytes> {
         let mut client = self.client(peer, Lane::Bulk)?;
         let mut frames = within(STALL_TIMEOUT, client.pull(encode(&name)?))
@@ -340,7 +343,7 @@ impl Authorizer for Peers {
     }
 }
 
-/// The wall clock less the time since this machine booted, in milliseconds. It changes only when the clock is set.
+/// The wall clock minus the time since this machine booted, in milliseconds. It changes only when the clock is set.
 pub(crate) fn clock_base() -> i64 {
     base_of(SystemClock.wall(), SystemClock.boot())
 }

@@ -14,7 +14,7 @@ use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_bytes::ByteBuf;
 
-/// Largest frame: a batch of entries whose last one holds the largest client request.
+/// Maximum frame size, which fits a batch of entries whose last one holds the largest client request.
 pub(crate) const FRAME_MAX: usize = 3 * limits::MESSAGE_MAX;
 
 #[derive(Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(crate) enum Request {
     InstallCa(CaGrant),
     /// Succeeds if the member can open a TCP connection to the leader at this address.
     ReachLeader(String),
-    /// Locks programs below this cluster level out of the member's state.
+    /// Prevents versions below this cluster level from opening the member's state.
     RaiseLevel(u8),
     /// Checks and repairs the member's store; answered with a [`ScanOutcome`].
     Verify {
@@ -85,7 +85,7 @@ pub(crate) enum PushHeader {
     StreamTail { tenure: u64, copy: TailCopy },
 }
 
-/// A signed issuing CA, and the rest of an identity directory for a member that has none yet.
+/// A signed issuing CA, with the other identity files for a member that has none yet.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct CaGrant {
     pub certificate: ByteBuf,
@@ -93,50 +93,50 @@ pub(crate) struct CaGrant {
     pub seed: String,
 }
 
-/// A member's state. Fields default, so that versions can add to it.
+/// The state that a member reports to its peers. All fields have defaults, so that later versions can add more.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
     pub version: String,
-    /// The highest cluster level that its program implements.
+    /// The highest cluster level that its version implements.
     pub level: u8,
     pub directory: Directory,
-    /// It is the Raft leader and has a working quorum.
+    /// Whether it is the Raft leader and has a working quorum.
     pub leads: bool,
-    /// It accepts clients.
+    /// Whether it accepts clients.
     pub is_active: bool,
-    /// It, or a member that it reaches, leads.
+    /// Whether it leads, or reaches a member that does.
     pub sees_leader: bool,
     /// The member to which it is handing over.
     pub successor: Option<u64>,
-    /// Of a leader: an applied index that includes every entry of earlier leaders.
+    /// For a leader, an applied index that includes every entry of earlier leaders.
     pub confirmed_index: Option<u64>,
     /// The ID of its store.
     pub store: Option<StoreId>,
-    /// It could become active.
+    /// Whether it could become active.
     pub can_serve: bool,
-    /// It belongs to the preferred site.
+    /// Whether it belongs to the preferred site.
     pub is_preferred: bool,
-    /// It has no store.
+    /// Whether it is a witness, which has no store.
     pub is_witness: bool,
-    /// Its store or the disk of its log accepts no writes.
+    /// Whether its store or the disk of its log rejects writes.
     pub has_disk_failure: bool,
-    /// Its catalog has not kept up with the leader's.
+    /// Whether its catalog lags behind the leader's.
     pub is_behind: bool,
     pub last_log: Option<LogId>,
     /// The last entry that it knows to be committed.
     pub last_applied: Option<LogId>,
     /// Identifies its process.
     pub instance: u64,
-    /// The process that answers it at each member's address; none from an older program.
+    /// The instance that it reaches at each member's address; `None` from an older version.
     pub instances: Option<std::collections::BTreeMap<u64, u64>>,
-    /// It may have the only copy of backups that the leader's catalog lacks.
+    /// Whether it may have the only copy of backups that the leader's catalog lacks.
     pub has_lost_backups: bool,
     pub applied_index: u64,
     pub catalog_hash: String,
     pub log_sync_ms: u64,
     pub copy: CopyState,
-    /// 0 while it has no CA.
+    /// When its CA expires; 0 while it has none.
     pub ca_expires_at: UnixMillis,
     /// Its notification channels.
     pub channels: Vec<Name>,
@@ -146,7 +146,7 @@ pub(crate) struct Report {
     /// How many other members' clocks agreed with its own when they last answered.
     pub agreeing_clocks: usize,
     pub space: Option<StoreSpace>,
-    /// Its program answers a [`TailRequest`].
+    /// Whether its version supports [`TailRequest`].
     pub has_stream_tails: bool,
 }
 
@@ -154,7 +154,7 @@ pub(crate) struct Report {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct CopyState {
-    /// The store was compared with a current catalog since the process started.
+    /// Whether the store has been compared with a current catalog since the process started.
     pub is_verified: bool,
     /// Objects that the current or failed scan found missing, and the bytes left to copy.
     pub missing: u64,

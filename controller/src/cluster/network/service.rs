@@ -1,4 +1,4 @@
-//! `PeerService`: answers the other members.
+//! Implements `PeerService`, which answers the other members.
 
 use super::{
     peers::{STALL_TIMEOUT, within},
@@ -62,7 +62,7 @@ impl PeerService for Service {
         request: tonic::Request<Streaming<PeerFrame>>,
     ) -> Result<Response<PeerFrame>, Status> {
         self.require_member(&request)?;
-        // In its own task, so that temporary files are removed when the sender disconnects.
+        // Runs in its own task, so that temporary files are removed when the sender disconnects.
         let received = tokio::spawn(self.clone().receive(request.into_inner())).await;
         respond(received.map_err(unavailable).flatten())
     }
@@ -155,7 +155,7 @@ impl Service {
         }
     }
 
-    /// The local bytes of a registered object, intact or not, or of an intact stream tail.
+    /// Reads the local bytes of a registered object, intact or not, or of an intact stream tail.
     async fn read(&self, request: &PeerFrame) -> Result<bytes::Bytes> {
         let copy = &self.0.copy;
         let name: String = decode(request)?;
@@ -203,7 +203,7 @@ impl Service {
         }
     }
 
-    /// A pack ends with the hash of all preceding bytes, which is also its ID.
+    /// Receives and verifies a mirrored pack. A pack ends with the hash of all preceding bytes, which is also its ID.
     async fn receive_pack(&self, id: PackId, len: u64, mut frames: Streaming<PeerFrame>) -> Result<()> {
         let corrupt = || Error::corrupt(format!("pack {id}"), "the mirrored bytes do not match its hash");
         let mut upload = self.0.copy.begin_write(len).await?;
@@ -239,7 +239,7 @@ impl Service {
         }
         file.flush().await.map_err(failed)?;
         let (machine, path) = (self.0.machine.clone(), path.to_owned());
-        // Before it is accepted: the next start would otherwise install it.
+        // Check the snapshot before accepting it. Otherwise the next start would install it.
         let received = path.clone();
         let last = blocking(move || Ok(DumpReader::open(&received)?.header().applied.last)).await?;
         self.0.check_snapshot(vote, last).await?;

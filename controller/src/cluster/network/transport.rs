@@ -1,4 +1,4 @@
-//! openraft's network, over the connections between members.
+//! Implements openraft's network traits over the connections between members.
 
 use super::{
     peers::{Peers, STALL_TIMEOUT},
@@ -22,11 +22,11 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio_util::{io::ReaderStream, task::AbortOnDropHandle};
 
-/// Time for a follower to install a catalog snapshot after its last byte.
+/// Timeout for a follower to install a catalog snapshot after receiving its last byte.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The slowest supported link between members, in bytes per second.
 const SLOWEST_RATE: u64 = 16 * 1024;
-/// Largest append that crosses such a link well within one heartbeat interval.
+/// Maximum size of an append that crosses the slowest link well within one heartbeat interval.
 const SMALL_APPEND_MAX: usize = 4 * 1024;
 
 type RpcError = RPCError<u64, BasicNode, RaftError<u64>>;
@@ -102,7 +102,7 @@ impl Transport {
         let response = self.peers.append(target, frame, is_large, limit).await?;
         match response {
             AppendEntriesResponse::Success => self.acknowledge(target, batch.vote, batch.last),
-            // Raft is unsafe with a member that forgets entries, and openraft asserts that none does.
+            // Raft is unsafe with a member that loses acknowledged entries, and openraft asserts that none does.
             AppendEntriesResponse::Conflict if batch.previous <= acknowledged => {
                 self.peers.reverted.lock().insert(target);
                 return Err(Error::corrupt("the member's Raft log", "it was rolled back"));
@@ -114,8 +114,9 @@ impl Transport {
 }
 
 impl Link {
-    /// openraft cancels an append after one heartbeat interval and repeats it, so a batch that takes longer would never
-    /// arrive. A large one therefore continues in a task, and the repetition waits for that.
+    /// Sends an append. openraft cancels an append after one heartbeat interval and repeats it, so a batch that takes
+    /// longer would never arrive. A large batch therefore continues in a task, and the repeated call waits for that
+    /// task.
     async fn append(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -128,7 +129,8 @@ impl Link {
             Some((sent, task)) if is_repeated(sent) => (*sent, task),
             sending => {
                 let frame = encode(&Request::Append(request))?;
-                // A task would wait for long on a dead connection, and delay the member's return.
+                // For an unreachable member, a task would wait a long time on the dead connection and delay the
+                // member's return.
                 let is_large = frame.payload.len() > SMALL_APPEND_MAX
                     && self.transport.peers.reachable().contains_key(&self.target);
                 let append = self.transport.clone().append(self.target, batch, frame, is_large);

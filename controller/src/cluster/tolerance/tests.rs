@@ -1,4 +1,4 @@
-//! Layouts and faults, with the losses that each survives.
+//! Tests which losses each cluster layout survives, with and without faults.
 
 use super::{
     Survival::{Automatic, Forced, None, Partial, ReadOnly},
@@ -11,8 +11,9 @@ fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-/// Sites are separated by `/`. A member is in sync (`d`), the leader (`L`), catching up (`c`), unreachable (`u`), a
-/// learner (`l`), a witness (`w`) or an unreachable witness (`x`). Node IDs count from 0.
+/// Builds a model from one letter per member, with sites separated by `/`. A member is in sync (`d`), the leader (`L`),
+/// catching up (`c`), unreachable (`u`), a learner (`l`), a witness (`w`) or an unreachable witness (`x`). Node IDs
+/// count from 0.
 fn model(text: &str, min_copies: usize) -> Model {
     let sites = text.split('/').enumerate();
     let kinds = sites.flat_map(|(site, kinds)| kinds.chars().map(move |kind| (site, kind)));

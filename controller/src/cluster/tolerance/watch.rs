@@ -1,4 +1,5 @@
-//! Collects the inputs of the failure tolerance on the active member, and times how long it has been too low.
+//! Collects the inputs of the failure tolerance on the active member, and measures how long the tolerance has been too
+//! low.
 
 use super::{Model, Node, ToleranceSample};
 use crate::{
@@ -44,18 +45,19 @@ impl LocalMember {
         }
     }
 
-    /// None unless this member is active.
+    /// Returns the latest sample, or `None` unless this member is active.
     pub(crate) fn tolerance_sample(&self) -> Option<ToleranceSample> {
         let sample = self.state.lock().tolerance.clone();
         sample.filter(|_| self.is_active())
     }
 
-    /// Runs for the whole tenure.
+    /// Samples the failure tolerance. Runs for the whole tenure.
     pub(crate) async fn watch_tolerance(self: Arc<Self>, fleet: Arc<dyn Fleet>) {
         self.state.lock().tolerance = None;
         let (mut low_since, mut faulty_since) = (None, None);
         loop {
-            // Members measure their store when they test it. A failure is reported with the store.
+            // Cluster members measure their store when they test it, so only a single controller does it here. A
+            // failure is reported as a problem of the store.
             if !self.is_clustered() {
                 let _ = self.measure_store().await;
             }
@@ -75,8 +77,8 @@ impl LocalMember {
     }
 }
 
-/// The members to which an agent can connect. None if it has not reported, or if it may reach further ones through an
-/// address that belongs to no member, such as that of a load balancer.
+/// Returns the members to which an agent can connect. Returns `None` if it has not reported, or if it may reach more
+/// through an address that belongs to no member, such as a load balancer's.
 pub(super) fn reached_members(members: &[MemberStatus], probes: &[AddressProbe]) -> Option<BTreeSet<u64>> {
     let leads_to = |probe: &AddressProbe, member: &MemberStatus| {
         let own = probes.iter().find(|probe| probe.address == member.address);

@@ -1,7 +1,7 @@
-//! Leases: an agent that is not heard of for [`limits::LEASE_TTL`] loses its session.
+//! Session leases: an agent that is silent for [`limits::LEASE_TTL`] loses its session.
 //!
-//! They live in the leader's memory on a clock that never steps and counts suspended time; only the
-//! end of one is an entry. A new leader grants every open session a full term.
+//! Leases are kept in the leader's memory, on a clock that never steps and includes suspended time. Only their expiry
+//! is written to the Raft log. A new leader grants every open session a full lease.
 
 use crate::{
     catalog::{Actor, Command, Queries as _, model::Session},
@@ -13,17 +13,17 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// How often ended leases are looked for.
+/// Interval between checks for expired leases.
 const EXPIRY_CHECK: Duration = Duration::from_millis(500);
 
-/// When each session's lease ends, in boot time.
+/// The expiry of each session's lease, in boot time.
 pub struct Leases {
     ends: Mutex<BTreeMap<SessionId, Duration>>,
     clock: Arc<dyn Clock>,
 }
 
 impl Leases {
-    /// No leases yet.
+    /// Creates an empty lease table.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
@@ -32,27 +32,27 @@ impl Leases {
         })
     }
 
-    /// A full term for a session that was just opened.
+    /// Grants a full lease to a session that was just opened.
     pub fn grant(&self, session: SessionId) {
         self.ends
             .lock()
             .insert(session, self.clock.boot() + limits::LEASE_TTL);
     }
 
-    /// Another full term.
+    /// Renews a lease for its full duration.
     ///
     /// # Errors
-    /// `Fenced` when the lease ended, even if the catalog does not know yet.
+    /// `Fenced` when the lease has expired, even if the catalog has not recorded that yet.
     pub fn renew(&self, session: SessionId) -> Result<Duration> {
         self.check(session)?;
         self.grant(session);
         Ok(limits::LEASE_TTL)
     }
 
-    /// Whether a session may still act; one that this leader has not heard of gets a full term.
+    /// Checks that a session's lease is valid. A session that is unknown to this leader gets a full lease.
     ///
     /// # Errors
-    /// `Fenced` when its lease ended.
+    /// `Fenced` when the lease has expired.
     pub fn check(&self, session: SessionId) -> Result<()> {
         let now = self.clock.boot();
         let end = *self.ends.lock().entry(session).or_insert(now + limits::LEASE_TTL);
@@ -65,24 +65,25 @@ impl Leases {
         ))
     }
 
-    /// Forgets a session that is over.
+    /// Removes the lease of a session that has ended.
     pub fn forget(&self, session: SessionId) {
         self.ends.lock().remove(&session);
     }
 
-    /// Of the sessions that are open, those whose leases ended. Forgets all others that are not open.
+    /// Returns the open sessions whose leases have expired, and drops the leases of sessions that are no longer open.
+    /// `open` must be sorted by ID.
     fn ended(&self, open: Vec<Session>) -> Vec<Session> {
-        let known: Vec<SessionId> = open.iter().map(|session| session.id).collect();
+        let open_ids: Vec<SessionId> = open.iter().map(|session| session.id).collect();
         self.ends
             .lock()
-            .retain(|session, _| known.binary_search(session).is_ok());
+            .retain(|session, _| open_ids.binary_search(session).is_ok());
         open.into_iter()
             .filter(|session| self.check(session.id).is_err())
             .collect()
     }
 }
 
-/// Expires sessions whose leases ended, until told to stop.
+/// Expires the sessions whose leases have run out, until `stop` is cancelled.
 pub async fn expire_leases(catalog: Catalog, leases: Arc<Leases>, stop: CancellationToken) {
     loop {
         tokio::select! {

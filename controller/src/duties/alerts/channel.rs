@@ -5,11 +5,11 @@ use holdfast_notify::{ChannelConfig, Message, Retry, SendError};
 use std::collections::VecDeque;
 
 const MINUTE_MS: u64 = 60_000;
-/// Interval between calls of a ping address.
+/// Interval between pings.
 const PING_INTERVAL_MS: u64 = 60 * MINUTE_MS;
-/// First and longest pause after a failure.
+/// Initial and maximum backoff after a failure.
 const BACKOFF_MS: (u64, u64) = (MINUTE_MS, 60 * MINUTE_MS);
-/// Most messages kept for deferred recipients. The oldest is dropped first.
+/// Maximum number of messages kept for deferred recipients. The oldest is dropped first.
 const DEFERRED_MAX: usize = 16;
 
 /// A channel and the state of its deliveries.
@@ -20,11 +20,11 @@ pub(super) struct Channel {
     pub error: Option<SendError>,
     retry_at: UnixMillis,
     backoff: u64,
-    /// The last new message reached nobody. A single failing recipient does not delay the others.
+    /// Whether the last new message reached no recipient. A single failing recipient does not delay the others.
     is_down: bool,
     /// Messages with the recipients that have yet to receive them, oldest first.
     deferred: VecDeque<(Message, Vec<String>)>,
-    /// When the ping address was last called, and whether that call reported success.
+    /// When the last ping was sent, and whether it reported success.
     pinged: Option<(UnixMillis, bool)>,
 }
 
@@ -92,11 +92,11 @@ impl Channel {
         }
     }
 
-    /// Calls a ping address when the interval has elapsed or the state has changed.
+    /// Sends a ping if the interval has elapsed or the state has changed.
     pub async fn ping(&mut self, problem: Option<&str>, now: UnixMillis) {
         let is_due = self.error.is_some()
-            || self.pinged.is_none_or(|(at, was_well)| {
-                now.saturating_sub(at) >= PING_INTERVAL_MS || was_well != problem.is_none()
+            || self.pinged.is_none_or(|(at, was_healthy)| {
+                now.saturating_sub(at) >= PING_INTERVAL_MS || was_healthy != problem.is_none()
             });
         if !is_due || now < self.retry_at {
             return;

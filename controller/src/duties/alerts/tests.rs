@@ -1,4 +1,4 @@
-//! What a report says.
+//! Tests of the periodic report and of alert resolution.
 
 use super::*;
 use crate::health::SourceHealth;

@@ -22,23 +22,23 @@ use holdfast_core::{JobId, Name, UnixMillis};
 use holdfast_recovery::{Run, RunId, RunState};
 use std::{collections::BTreeMap, time::Duration};
 
-/// How often schedules are checked, and open drills.
+/// Poll intervals: while no drill is open, and while one is.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(200));
 /// The pause after the catalog refused to start a scheduled drill, for example during a real recovery.
 const REFUSED_PAUSE_MS: u64 = 60_000;
 /// How long a report waits for an offline agent. Its cleanup job stays queued afterwards.
 const OFFLINE_WAIT_MS: u64 = 5 * 60_000;
-/// Cleanup jobs for one agent. The agent also cleans up whenever it starts.
+/// Maximum number of cleanup jobs per agent. The agent also cleans up whenever it starts.
 const CLEANUP_ATTEMPTS_MAX: u32 = 3;
 
-/// See the module.
+/// The duty that starts and concludes drills.
 pub(crate) struct Drills {
     checks: PlanChecks,
     /// When the last start of a plan's drill was refused.
     refused_at: BTreeMap<Name, UnixMillis>,
 }
 
-/// What an open drill needs next.
+/// The next action for an open drill.
 enum Need {
     Changes(Vec<DrillChange>),
     Check(Box<Run>),
@@ -59,15 +59,15 @@ impl Duty for Drills {
         "drills"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
-        let (view, now) = (leading.view(), leading.now());
+    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+        let (view, now) = (leader.view(), leader.now());
         let open: Vec<OpenDrill> = view.all(&[keys::DRILL_OPEN])?;
         let mut changes = Vec::new();
         for drill in &open {
-            let need = conclude(&self.checks.surroundings(&view, now), drill)?;
-            match need {
+            let required = conclude(&self.checks.surroundings(&view, now), drill)?;
+            match required {
                 Need::Changes(needed) => changes.extend(needed),
-                Need::Check(check) => match leading
+                Need::Check(check) => match leader
                     .propose(Command::Recovery(RecoveryChange::Start(check)))
                     .await
                 {
@@ -79,13 +79,13 @@ impl Duty for Drills {
         }
         self.refused_at
             .retain(|_, at| now.abs_diff(*at) < REFUSED_PAUSE_MS);
-        for standing in standings(&view, now)? {
-            let name = &standing.plan.name;
+        for status in standings(&view, now)? {
+            let name = &status.plan.name;
             let is_blocked =
                 self.refused_at.contains_key(name) || open.iter().any(|drill| drill.plan == *name);
-            if !is_blocked && standing.next_at.is_some_and(|at| at <= now) {
+            if !is_blocked && status.next_at.is_some_and(|at| at <= now) {
                 let surroundings = self.checks.surroundings(&view, now);
-                let run = new_run(&surroundings, JobId::generate(), standing.plan, Target::Planned)?;
+                let run = new_run(&surroundings, JobId::generate(), status.plan, Target::Planned)?;
                 changes.push(DrillChange::Start(Box::new(run)));
             }
         }
@@ -96,7 +96,7 @@ impl Duty for Drills {
                 DrillChange::Start(run) => Some(run.plan.name.clone()),
                 _ => None,
             };
-            match leading.propose(Command::Drill(change)).await {
+            match leader.propose(Command::Drill(change)).await {
                 Ok(_) => done = Some(format!("{action} {object}")),
                 Err(Error::Refused(refusal)) => {
                     tracing::warn!(action, object, %refusal, "cannot advance a drill; will retry");
@@ -110,8 +110,9 @@ impl Duty for Drills {
     }
 }
 
-/// Nothing while the drill runs, then cleanup jobs, then a check of the real plan, then its report. The check follows the
-/// cleanup, so that it neither adds to the RTO nor finds the disk filled with scratch data.
+/// Decides the next action: none while the drill runs, then cleanup jobs, then a check of the real plan, then the
+/// report. The check follows the cleanup, so that it neither adds to the RTO nor finds the disk filled with scratch
+/// data.
 fn conclude(surroundings: &Surroundings<'_>, drill: &OpenDrill) -> Result<Need> {
     let (view, now) = (surroundings.view, surroundings.now);
     let run = view.recovery_run(drill.run)?;
@@ -165,10 +166,10 @@ fn conclude(surroundings: &Surroundings<'_>, drill: &OpenDrill) -> Result<Need> 
     }]))
 }
 
-/// The ID of a drill's check. It is derived, so that a new leader finds the check.
+/// The ID of a drill's check. It is derived from the drill's ID, so that a new leader finds the check.
 fn check_id(drill: RunId) -> RunId {
     let mut id = *drill.as_bytes();
-    // The first six bytes are the time.
+    // Keep the first six bytes, which are the timestamp.
     id[6..].copy_from_slice(&blake3::hash(drill.as_bytes()).as_bytes()[..10]);
     JobId(id)
 }

@@ -18,7 +18,7 @@ h2 { margin-top: 2rem; font-size: 1.15rem }
 </style>
 "#;
 
-/// The page, before it is signed.
+/// Renders the report as an unsigned HTML page.
 pub(crate) fn html(report: &Report) -> String {
     let title = format!("Recovery drill of {}", escape(&report.plan));
     let (class, verdict) = match report.verdict {
@@ -68,13 +68,13 @@ pub(crate) fn html(report: &Report) -> String {
     });
     let snapshots = table(["Step", "Source", "Snapshot", "Recovery point"], snapshots);
     let steps = report.steps.iter().map(|step| {
-        let took = step.duration_ms.map(duration).unwrap_or_default();
+        let elapsed = step.duration_ms.map(duration).unwrap_or_default();
         [
             &step.name,
             &step.kind,
             &step.agent,
             &step.state,
-            &took,
+            &elapsed,
             &step.detail,
         ]
         .map(String::clone)
@@ -117,7 +117,7 @@ fn table<const N: usize>(columns: [&str; N], rows: impl Iterator<Item = [String;
     )
 }
 
-/// For element content. No value is placed in an attribute.
+/// Escapes text for element content. No value is placed in an attribute.
 fn escape(text: &str) -> String {
     holdfast_core::escape(text)
         .replace('&', "&amp;")

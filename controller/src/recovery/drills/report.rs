@@ -8,7 +8,7 @@ use holdfast_core::{ClusterId, UnixMillis};
 use holdfast_net::drill_report::{Measure, NOT_TESTED, Report, Step, UsedSnapshot, Verdict};
 use holdfast_recovery::{Operation, Run, RunState, StepRun, StepState, Task};
 
-/// Earlier drills that a report shows: a year of monthly drills.
+/// Maximum number of earlier drills in a report: a year of monthly drills.
 const TREND_MAX: usize = 12;
 
 pub(super) fn build(
@@ -32,7 +32,7 @@ pub(super) fn build(
     findings.extend(
         obstacles
             .iter()
-            .map(|why| format!("the real plan is not ready to run: {why}")),
+            .map(|reason| format!("the real plan is not ready to run: {reason}")),
     );
     for job in cleanup.iter().filter(|job| job.state != JobState::Succeeded) {
         findings.push(format!(
@@ -56,14 +56,14 @@ pub(super) fn build(
     let (mut steps, mut skipped) = (Vec::new(), Vec::<String>::new());
     for task in run.plan.tasks() {
         let executed = run.steps.iter().find(|step| step.task.name == task.name);
-        let limits = Vec::from_iter(
+        let limitations = Vec::from_iter(
             limitation(&task, executed)
                 .into_iter()
                 .chain(executed.and_then(|step| other_agents(&task, step))),
         );
-        skipped.extend(omission(&task, executed).filter(|_| limits.is_empty()));
-        skipped.extend(limits.iter().cloned());
-        findings.extend(limits);
+        skipped.extend(omission(&task, executed).filter(|_| limitations.is_empty()));
+        skipped.extend(limitations.iter().cloned());
+        findings.extend(limitations);
         steps.push(executed.map_or_else(|| skipped_step(&task), executed_step));
     }
     skipped.extend(
@@ -112,7 +112,7 @@ pub(super) fn build(
     }
 }
 
-/// Why a check did not succeed.
+/// The reasons why the check of the real plan did not succeed.
 fn obstacles(check: &Run) -> Vec<String> {
     let blocking = check.findings.iter().filter(|finding| finding.is_blocking);
     let mut obstacles: Vec<String> = blocking.map(ToString::to_string).collect();

@@ -1,4 +1,4 @@
-//! Where each plan stands with its drills. The schedule, `status` and the metrics all use this.
+//! Each recovery plan's last drill and next due time. The drill schedule, `status` and the metrics all use this.
 
 use crate::{
     catalog::{
@@ -12,7 +12,7 @@ use holdfast_core::UnixMillis;
 use holdfast_net::drill_report::Verdict;
 use holdfast_recovery::RecoveryPlan;
 
-/// The drills of one plan.
+/// The drill status of one recovery plan.
 #[derive(Debug, Clone)]
 pub(crate) struct Standing {
     pub(crate) plan: RecoveryPlan,
@@ -30,7 +30,8 @@ impl Standing {
     }
 }
 
-/// Omits plans that this version cannot read; `status` reports those separately.
+/// Returns the drill status of every plan. Omits plans that this version cannot read; `status` reports those
+/// separately.
 pub(crate) fn standings(view: &CatalogView, now: UnixMillis) -> Result<Vec<Standing>> {
     let mut all = Vec::new();
     for record in view.recovery_plans()? {

@@ -8,21 +8,21 @@ use crate::{
 use holdfast_core::UnixMillis;
 use holdfast_recovery::{DrillBackup, Operation, RecoveryPlan, Run, RunId, RunKind};
 
-/// The most times that are tried before a random drill uses the newest backups.
+/// Maximum number of candidate times to try before a random drill uses the newest backups.
 const ATTEMPTS_MAX: usize = 32;
 
 /// The state that a drill recovers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Target {
-    /// As the plan's `backup` specifies.
+    /// The backup that the plan's `backup` setting selects.
     Planned,
-    /// As this setting would specify.
+    /// The backup that this value selects, overriding the plan's setting.
     Backup(DrillBackup),
     /// The state at this time.
     Time(UnixMillis),
 }
 
-/// A run that consists of the plan's drill tasks.
+/// Creates a run that consists of the plan's drill tasks.
 pub(crate) fn new_run(
     surroundings: &Surroundings<'_>,
     id: RunId,
@@ -41,7 +41,8 @@ pub(crate) fn new_run(
     Ok(Run::new(id, plan, RunKind::Drill, at, tasks))
 }
 
-/// The end of a random backup, other than the newest, at which every restore has data. `None` if none is found.
+/// Picks the finish time of a random backup, other than the newest, at which every restore step has data. Returns
+/// `None` if none is found.
 fn random_time(
     surroundings: &Surroundings<'_>,
     id: RunId,
@@ -54,26 +55,26 @@ fn random_time(
         let Operation::Restore(step) = &task.operation else {
             continue;
         };
-        let mut own = Vec::<UnixMillis>::new();
+        let mut step_times = Vec::<UnixMillis>::new();
         if let Some(group) = &step.group {
             let runs = view.group_runs(group)?.into_iter();
-            own.extend(
+            step_times.extend(
                 runs.filter(|run| !run.is_expired && run.finished_at > 0)
                     .map(|run| run.finished_at),
             );
         } else if let Some(source) = &step.source {
             view.find_snapshot(source, |snapshot| {
-                own.push(snapshot.finished_at);
+                step_times.push(snapshot.finished_at);
                 false
             })?;
         }
-        own.sort_unstable();
-        earliest = earliest.max(own.first().copied().unwrap_or_default());
-        times.extend(own);
+        step_times.sort_unstable();
+        earliest = earliest.max(step_times.first().copied().unwrap_or_default());
+        times.extend(step_times);
     }
     let newest = times.iter().copied().max().unwrap_or_default();
     times.retain(|time| (earliest..newest).contains(time));
-    // The run's ID is random, and a repeated request gets the same order.
+    // Shuffle by the run's ID, which is random, so that a repeated request gets the same order.
     times.sort_by_cached_key(|time| {
         *blake3::hash(&[&id.as_bytes()[..], &time.to_le_bytes()].concat()).as_bytes()
     });

@@ -14,7 +14,7 @@ use std::{
 
 /// Where a step has put the data of one source.
 pub(super) struct Location<'a> {
-    /// `None` if it is unknown or was deleted.
+    /// The source that was recovered; `None` if it is unknown or was deleted.
     pub original: Option<&'a Source>,
     pub target: &'a RestoreStep,
     pub agent: &'a Name,
@@ -72,7 +72,8 @@ impl Location<'_> {
         mounts.any(|mount| dirs.iter().any(|dir| dir.starts_with(mount)))
     }
 
-    /// The original's document, changed to describe the new location. Its name is not among `existing`.
+    /// Proposes a source document for the new location, derived from the original's. The proposed name is not used by
+    /// any of `existing`.
     pub fn proposal(&self, existing: &[Source]) -> Option<String> {
         let original = self.original?;
         let (kind, target) = (kind(original), self.target);
@@ -95,7 +96,7 @@ impl Location<'_> {
             ("postgres", None) => {
                 settings.remove("members");
             }
-            // Its section has the name of the source.
+            // The `agent.toml` section of a command source has the name of the source.
             ("command", None) => name = &section,
             (_, None) => {
                 settings.insert("instance".into(), json!(section));

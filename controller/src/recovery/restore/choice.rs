@@ -1,4 +1,4 @@
-//! Applies the shared selection to the snapshots that a restore step may use, and words its warnings.
+//! Applies the shared selection rules to the snapshots that a restore step may use, and formats the warnings.
 
 use super::{Bounds, not_found};
 use crate::{
@@ -15,7 +15,7 @@ use holdfast_policy::selection::{Candidate, Flaw, Measure, Rule, Selection, sele
 /// The snapshots of a source within the bounds, newest first.
 pub(super) struct Choice {
     pub snapshots: Vec<Snapshot>,
-    /// One for each snapshot.
+    /// One candidate for each snapshot.
     pub candidates: Vec<Candidate>,
     pub rule: Rule,
     source: SourceRef,
@@ -57,17 +57,17 @@ impl Choice {
         (self.snapshots, self.candidates) = kept.map(|(_, pair)| pair).unzip();
     }
 
-    /// The index of the selected snapshot, and the whole result.
+    /// Returns the index of the selected snapshot and the full selection result, and appends warnings.
     pub fn select(&self, warnings: &mut Vec<String>) -> Result<(usize, Selection)> {
         let selection = select(&self.candidates, self.rule);
         let Some(chosen) = selection.chosen else {
-            let why = selection.reasons().next();
-            let why = why.map(|(index, flaw)| format!(" ({})", self.describe(&selection, index, flaw)));
+            let reason = selection.reasons().next();
+            let reason = reason.map(|(index, flaw)| format!(" ({})", self.describe(&selection, index, flaw)));
             return Err(not_found(format!(
                 "{0} has no complete snapshot{1}{2}; see `holdfastctl get snapshots {0}`",
                 self.source,
                 self.bounds.describe(),
-                why.unwrap_or_default()
+                reason.unwrap_or_default()
             )));
         };
         for (index, flaw) in selection.reasons() {
@@ -85,7 +85,7 @@ impl Choice {
         }
         for flaw in &selection.doubts {
             let consequence = match flaw {
-                // The outlook of the step reports it with a remedy.
+                // The prediction for the step reports a gap, with a remedy.
                 Flaw::Gap => continue,
                 Flaw::Shrunk => "the smaller snapshot is restored",
                 _ => "it is restored nevertheless",
@@ -115,11 +115,11 @@ impl Choice {
             (Flaw::Shrunk, ..) if self.rule.measure == Measure::Files => {
                 "has lost most of its files, which suggests an unmounted disk".into()
             }
-            (Flaw::Shrunk, Some(whole), _) if whole > index => format!(
+            (Flaw::Shrunk, Some(baseline), _) if baseline > index => format!(
                 "has only {}, whereas the older snapshot {} has {}, which suggests that the source lost its data",
                 format_size(snapshot.stats.bytes),
-                self.snapshots[whole].id,
-                format_size(self.snapshots[whole].stats.bytes)
+                self.snapshots[baseline].id,
+                format_size(self.snapshots[baseline].stats.bytes)
             ),
             (Flaw::Anomaly, _, Some(reason)) => format!("{} ({reason})", flaw.describe()),
             _ => flaw.describe().into(),
@@ -161,7 +161,7 @@ pub(super) fn warn_about_member(
         .doubts
         .iter()
         .filter(|_| selection.chosen == Some(index));
-    // The condition of the run includes damaged packs.
+    // Damaged packs are already reported in the condition of the group's run.
     for flaw in (skipped.map(|(_, flaw)| flaw).chain(doubts)).filter(|flaw| **flaw != Flaw::DamagedPacks) {
         warnings.push(format!(
             "{}; to restore an earlier run of the group, use --at",

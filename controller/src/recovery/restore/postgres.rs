@@ -1,4 +1,4 @@
-//! The base backup, recovery target and recovery point of a PostgreSQL restore step.
+//! Determines the base backup, recovery target and recovery point of a PostgreSQL restore step.
 
 use super::{Bounds, choice::Choice};
 use crate::{
@@ -14,13 +14,13 @@ use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal, recoverable,
 };
 
-/// The most backups that are tried as the base of a recovery.
+/// Maximum number of backups that are tried as the base for WAL replay.
 const TRIED_MAX: usize = 16;
 /// The length of a WAL segment's name. The names of other archived files are shorter or longer.
 const SEGMENT_NAME_LEN: usize = 24;
 
-/// The newest backup from which the archived WAL can be followed. A newer one may be on an abandoned timeline, or come from a
-/// lagging standby and precede a gap.
+/// Selects the newest backup from which the archived WAL can be replayed. A newer one may be on an abandoned timeline,
+/// or come from a lagging standby and precede a gap.
 pub(super) fn select(
     view: &impl Queries,
     tails: &TailSpans,
@@ -32,10 +32,10 @@ pub(super) fn select(
     let mut choice = Choice::read(view, source, bounds, true)?;
     let generation = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence);
     let newest = choice.usable().next().map(|(_, snapshot)| generation(snapshot));
-    let same = choice
+    let same_generation = choice
         .usable()
         .filter(|(_, snapshot)| Some(generation(snapshot)) == newest);
-    let tried: Vec<usize> = same.map(|(index, _)| index).take(TRIED_MAX).collect();
+    let tried: Vec<usize> = same_generation.map(|(index, _)| index).take(TRIED_MAX).collect();
     for &index in &tried {
         choice.candidates[index].gap = is_dead_end(view, tails, &choice.snapshots[index], bounds)?;
         if choice.candidates[index].is_sound(choice.rule) {
@@ -46,7 +46,8 @@ pub(super) fn select(
     choice.take(warnings)
 }
 
-/// The newest backup of a timeline, or of an earlier one before that timeline began. The agent verifies the ancestry.
+/// Selects the newest backup on a timeline, or on an earlier timeline before that one began. The agent verifies the
+/// ancestry.
 pub(super) fn select_on_timeline(
     view: &impl Queries,
     source: &Source,
@@ -57,25 +58,25 @@ pub(super) fn select_on_timeline(
     let prefix = format!("{timeline:08X}");
     let history = format!("{prefix}.history");
     let (mut choice, name) = (Choice::read(view, source, bounds, true)?, &source.source);
-    let mut leading = Vec::new();
+    let mut suitable = Vec::new();
     for (index, snapshot) in choice.usable() {
         let Some(wal) = &snapshot.wal else { continue };
-        let began = view.journal_file(name, Generation::of_snapshot(snapshot.sequence), &history)?;
-        let precedes = wal.last < prefix && began.is_some_and(|file| snapshot.finished_at <= file.at);
+        let history_file = view.journal_file(name, Generation::of_snapshot(snapshot.sequence), &history)?;
+        let precedes = wal.last < prefix && history_file.is_some_and(|file| snapshot.finished_at <= file.at);
         if precedes || wal.last.starts_with(&prefix) {
-            leading.push(index);
+            suitable.push(index);
         }
     }
-    if leading.is_empty() && choice.usable().next().is_some() {
+    if suitable.is_empty() && choice.usable().next().is_some() {
         return Err(super::not_found(format!(
             "no backup of {name} leads to timeline {timeline}; correct `timeline` in the step"
         )));
     }
-    choice.restrict(&leading);
+    choice.restrict(&suitable);
     choice.take(warnings)
 }
 
-/// Where replay ends. `None` if there is no archive, so that the restore ends with the backup.
+/// Determines where WAL replay ends. Returns `None` if there is no archive, so that the restore ends with the backup.
 pub(super) fn recovery(
     view: &impl Queries,
     tails: &TailSpans,
@@ -90,7 +91,8 @@ pub(super) fn recovery(
     let streamed_until = streamed(view, tails, snapshot, bounds.known_until)?.last_time();
     let has_archive =
         streamed_until.is_some() || !view.journal_files(name, generation, None, 1)?.items.is_empty();
-    // Even the end of a backup is a recovery: the server needs a new timeline, or it would archive under existing names.
+    // Even stopping at the end of the backup needs PostgreSQL recovery: the server needs a new timeline, or it would
+    // archive under existing names.
     let end_of_backup = has_archive.then(|| spec("immediate", String::new()));
     if replay == Replay::Snapshot {
         return Ok(end_of_backup);
@@ -141,7 +143,8 @@ pub(super) fn replayed_until(
     let segments = segments(view, snapshot, UnixMillis::MAX)?;
     // The backup began after its session opened, so this is at least the amount by which the host's clock was ahead then.
     let at_backup = replayed.backup_started_at.saturating_sub(snapshot.started_at);
-    // A segment that was written after it arrived reveals a clock that has moved since, or that of another member.
+    // A segment whose write time is after its arrival reveals that the clock has moved since, or that another member's
+    // clock is ahead.
     let ahead = (segments.iter())
         .map(|file| written_at(file).saturating_sub(file.at))
         .fold(at_backup, u64::max);
@@ -151,12 +154,13 @@ pub(super) fn replayed_until(
     Ok(replayed.until.saturating_sub(ahead).min(last_arrival))
 }
 
-/// A spool may hold WAL that the archive lacks. In a disaster its agent cannot be asked, so a plan must accept that in advance.
+/// Refuses the step if an agent spools the source's WAL, unless the step accepts loss. A spool may hold WAL that the
+/// archive lacks. In a disaster its agent cannot be asked, so a plan must accept that in advance.
 fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>) -> Result<()> {
-    let Some(tail) = source.journal.iter().flat_map(|journal| &journal.tails).next() else {
+    let Some(spool) = source.journal.iter().flat_map(|journal| &journal.tails).next() else {
         return Ok(());
     };
-    let (name, agent) = (&source.source, &tail.agent);
+    let (name, agent) = (&source.source, &spool.agent);
     let problem = format!(
         "agent {agent} spools the WAL of {name}, and WAL that is still in its spool is not recovered"
     );
@@ -179,7 +183,7 @@ fn is_dead_end(view: &impl Queries, tails: &TailSpans, snapshot: &Snapshot, boun
     Ok(found.is_some_and(|found| matches!(found.limit, Limit::Forked(_) | Limit::Gap(_))))
 }
 
-/// Follows the WAL that had arrived by `until`.
+/// Determines how far the WAL that had arrived by `until` can be replayed from a backup.
 pub(super) fn followed(
     view: &impl Queries,
     tails: &TailSpans,

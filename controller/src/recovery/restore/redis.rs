@@ -14,7 +14,7 @@ use holdfast_core::UnixMillis;
 use holdfast_policy::selection::Flaw;
 use serde_json::{Value, json};
 
-/// The snapshot to restore, and the `replay` option unless the snapshot is restored alone.
+/// Returns the snapshot to restore and the `replay` option, which is `None` if the snapshot is restored without replay.
 pub(super) fn select(
     view: &impl Queries,
     tails: &TailSpans,

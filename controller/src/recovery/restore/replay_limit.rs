@@ -1,11 +1,11 @@
-//! How far the journal leads from a PostgreSQL or Redis backup.
+//! Determines how far the journal can be replayed from a PostgreSQL or Redis backup.
 
 use super::postgres::{followed, segments, written_at};
 use crate::{catalog::Queries, cluster::mirror::tail_spans::TailSpans, error::Result};
 use holdfast_core::{SnapshotId, UnixMillis};
 use holdfast_postgres::Limit;
 
-/// The end of replay.
+/// The point at which replay ends.
 pub(crate) struct Reach {
     /// No later commit can be recovered.
     pub until: UnixMillis,
@@ -19,7 +19,7 @@ pub(crate) struct Gap {
     pub safe_target: UnixMillis,
 }
 
-/// `None` if the catalog does not know the snapshot's WAL.
+/// Returns how far replay can go from a snapshot; `None` if the catalog does not know the snapshot's WAL.
 pub(crate) fn reach(view: &impl Queries, tails: &TailSpans, snapshot: SnapshotId) -> Result<Option<Reach>> {
     let Some(snapshot) = view.snapshot(snapshot)? else {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Selection, job specifications and recovery points on a catalog in memory.
+//! Tests of snapshot selection, job specifications and recovery points, using an in-memory catalog.
 
 use super::*;
 use crate::catalog::{
@@ -63,7 +63,7 @@ impl Fixture {
         self.kv.0.insert(key, encode(record).unwrap());
     }
 
-    /// Snapshot `n` runs from second `100 n` for ten seconds.
+    /// Adds snapshot `n`, whose backup starts at second `100 * n` and takes ten seconds.
     fn snapshot(&mut self, n: u8, change: impl FnOnce(&mut Snapshot)) -> Snapshot {
         let (at, hash) = (u64::from(n) * 100_000, [0_u8; 32]);
         let (id, job) = (SnapshotId([n; 16]), JobId([n; 16]));
@@ -279,7 +279,7 @@ fn a_clock_that_is_ahead_does_not_hide_lost_commits() {
     assert_eq!(until(&fixture, 400_000, 100_000), 400_000);
     // The host's clock is two minutes ahead.
     assert_eq!(until(&fixture, 520_000, 220_000), 400_000);
-    // It jumps ahead after the backup.
+    // The clock jumps ahead after the backup.
     fixture.archive(1, 2, 520_000, 400_000);
     assert_eq!(until(&fixture, 520_000, 100_000), 400_000);
 }

@@ -43,7 +43,7 @@ impl Kind {
 
     /// Rejects options that the restore would ignore.
     pub(super) fn check(self, step: &RestoreStep) -> Result<(), String> {
-        let (what, allowed): (&str, &[&str]) = match (self, step.into.is_some()) {
+        let (description, allowed): (&str, &[&str]) = match (self, step.into.is_some()) {
             (Self::Files | Self::Postgres | Self::Git, true) => {
                 return Err(
                     "this kind of source is restored to a directory; use `to` instead of `into`".into(),
@@ -106,7 +106,7 @@ impl Kind {
             .iter()
             .find(|(name, is_set)| *is_set && !allowed.contains(name))
         {
-            return Err(format!("`{name}` does not apply to {what}"));
+            return Err(format!("`{name}` does not apply to {description}"));
         }
         if self == Self::Redis && step.into.is_some() && step.keys.is_none() {
             return Err("`into` requires `keys` for Redis; `keys: '*'` restores all keys".into());
@@ -115,7 +115,7 @@ impl Kind {
     }
 }
 
-/// The restore of a physical PostgreSQL backup.
+/// Builds the job that restores a physical PostgreSQL backup.
 pub(super) fn cluster(step: &RestoreStep, snapshot: SnapshotId, recovery: Option<RecoverySpec>) -> JobWork {
     JobWork::RestoreCluster(ClusterRestoreSpec {
         snapshot,
@@ -137,7 +137,7 @@ pub(super) fn cluster(step: &RestoreStep, snapshot: SnapshotId, recovery: Option
     })
 }
 
-/// The restore of any other kind. The JSON is that of the kind's `Options` in `holdfast-restore`.
+/// Builds the restore job for any other kind. The JSON matches the kind's `Options` in `holdfast-restore`.
 pub(super) fn other(kind: Kind, step: &RestoreStep, snapshot: SnapshotId) -> JobWork {
     let options = match (kind, step.into.is_some()) {
         (Kind::Redis, false) => json!({"start": step.start}),

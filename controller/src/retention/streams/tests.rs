@@ -1,4 +1,4 @@
-//! Random histories of a stream and its snapshots: retention never takes a time of the window away.
+//! Tests with random histories of a stream and its snapshots: every time in the recovery window stays restorable.
 
 use super::*;
 use crate::catalog::{
@@ -23,14 +23,14 @@ enum Event {
     Hole,
 }
 
-/// A source with `keep: {last: 1, recovery: WINDOW}`, and a record of all that ever happened to it.
+/// A simulated source with `keep: {last: 1, recovery: WINDOW}`, and its complete history.
 struct History {
     window: u64,
     now: UnixMillis,
     end: StreamPosition,
     /// Counts the interruptions of the stream.
     run: u32,
-    /// Every entry that was written, with its run. The first `pruned` of them are gone.
+    /// Every entry that was written, with its run. The first `pruned` entries have been deleted.
     entries: Vec<(StreamRange, u32)>,
     pruned: usize,
     /// Every usable backup that was taken, with its run.
@@ -127,7 +127,7 @@ impl History {
         self.retain();
     }
 
-    /// What the duties and garbage collection do.
+    /// Simulates the retention duties and garbage collection.
     fn retain(&mut self) {
         let (now, mut spans) = (self.now, Vec::new());
         for (range, _) in &self.entries[self.pruned..] {
@@ -156,7 +156,7 @@ impl History {
         }
     }
 
-    /// Every time of the window that could be restored if nothing were ever deleted still can be.
+    /// Asserts that retention has not made any time in the window unrestorable.
     fn check(&self) {
         let targets = self
             .entries
@@ -166,12 +166,12 @@ impl History {
             let mut bases = self
                 .bases
                 .iter()
-                .filter(|(base, of)| of == run && base.finished_at <= target.last_time);
+                .filter(|(base, base_run)| base_run == run && base.finished_at <= target.last_time);
             let is_intact = |(base, _): &(Snapshot, u32)| {
                 let mut visible = self.snapshots.iter().filter(|snapshot| is_good(snapshot));
-                let mut gone = self.entries[..self.pruned].iter();
+                let mut deleted = self.entries[..self.pruned].iter();
                 visible.any(|snapshot| snapshot.id == base.id)
-                    && gone.all(|(range, _)| Some(range.end_position()) < base.position)
+                    && deleted.all(|(range, _)| Some(range.end_position()) < base.position)
             };
             assert!(
                 bases.clone().next().is_none() || bases.any(is_intact),

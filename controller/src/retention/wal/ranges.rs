@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::{StreamRange, is_range_entry};
 use holdfast_postgres::{Lsn, Segment, SegmentSize, segment_size_of, segments_of_range};
 
-/// The segment size of a source's current journal; none if neither a finished segment nor a snapshot shows it.
+/// The segment size of a source's current journal; `None` if neither a finished segment nor a snapshot reveals it.
 pub(super) fn segment_size(view: &impl Queries, source: &Source) -> Result<Option<SegmentSize>> {
     let mut found = None;
     each_file(view, &source.source, source.generation(), |file| {
@@ -28,7 +28,7 @@ pub(super) fn segment_size(view: &impl Queries, source: &Source) -> Result<Optio
     Ok(wal.and_then(|wal| segment_size_of(&wal.last, Lsn(wal.stop_lsn))))
 }
 
-/// The first and the last segment of a range entry; none for other files.
+/// The first and the last segment of a range entry; `None` for other files.
 pub(super) fn segments(name: &str, size: Option<SegmentSize>) -> Option<(Segment, Segment)> {
     segments_of_range(&StreamRange::from_entry_name(name)?, size?)
 }
@@ -41,8 +41,9 @@ pub(super) fn is_needed(needed: &Needed, name: &str, size: Option<SegmentSize>) 
     }
 }
 
-/// Range entries that add nothing any more, at most `max`: heartbeats, and bytes of segments that are finished. They stay as long as
-/// a running restore may read them. The last entry of a timeline records how far it got, and expires only with its segment.
+/// Returns up to `max` redundant range entries: heartbeats, and data of segments that have since been finished. They
+/// are retained as long as a running restore may read them. The last entry of a timeline records how far the timeline
+/// got, and expires only with its segment.
 pub(super) fn superseded(
     view: &impl Queries,
     source: &Source,
@@ -72,11 +73,11 @@ pub(super) fn superseded(
         let Some(range) = StreamRange::from_entry_name(&file.name) else {
             return true;
         };
-        if let Some((before, its_range)) = previous.replace((file, range))
-            && its_range.stream == range.stream
+        if let Some((previous_file, previous_range)) = previous.replace((file, range))
+            && previous_range.stream == range.stream
         {
-            match is_superseded(&before, its_range) {
-                Ok(true) => found.push(before.name),
+            match is_superseded(&previous_file, previous_range) {
+                Ok(true) => found.push(previous_file.name),
                 Ok(false) => {}
                 Err(error) => failure = Some(error),
             }

@@ -1,4 +1,4 @@
-//! Which WAL stays, for histories as they come.
+//! Tests of WAL retention with realistic histories of backups and timelines.
 
 use super::*;
 use crate::catalog::model::{RunStats, WalRange};
@@ -6,7 +6,7 @@ use holdfast_core::{JobId, SnapshotId, VaultId};
 
 const DAY: u64 = 24 * 3600 * 1000;
 
-/// Taken on that day, with WAL from one segment to another of a timeline.
+/// A snapshot taken on `day`, whose WAL runs from segment `first` to segment `last` of `timeline`.
 fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
     let name = |segment: u32| format!("{timeline:08X}{:08X}{segment:08X}", 0);
     Snapshot {
@@ -49,7 +49,8 @@ fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
     }
 }
 
-/// Timelines with their first segments; what is not alive got nothing for long.
+/// Builds timelines from `(ID, first segment, is_alive)`. A timeline that is not alive has received no WAL for a long
+/// time.
 fn timelines(all: &[(u32, u32, bool)]) -> Timelines {
     let known = all.iter().map(|(timeline, begin, is_alive)| {
         let known = Timeline {
@@ -62,6 +63,7 @@ fn timelines(all: &[(u32, u32, bool)]) -> Timelines {
     known.collect()
 }
 
+/// Returns the segments of `timeline`, among the first 100, that are retained.
 fn kept(newest_first: &[Snapshot], window_days: u64, all: &[(u32, u32, bool)], timeline: u32) -> Vec<u32> {
     let needed = Needed::of(newest_first, window_days.saturating_mul(DAY), &timelines(all)).unwrap();
     let is_kept = |segment: &u32| needed.has(&format!("{timeline:08X}{:08X}{segment:08X}", 0));
@@ -77,27 +79,27 @@ fn every_moment_of_the_window_and_each_backup_itself_stay() {
         snapshot(30, 1, 20, 22),
     ];
     let one = [(1, 0, true)];
-    // Seven days back lie behind the backup of day 80.
+    // A window of seven days starts after the backup of day 80.
     let expected: Vec<u32> = (20..=22).chain([50]).chain(70..100).collect();
     assert_eq!(kept(&monthly, 7, &one, 1), expected);
-    // A restore that began nine days back may still run.
+    // With nine days, the restore margin reaches back past the backup of day 80.
     assert_eq!(
         kept(&monthly, 9, &one, 1),
         (20..=22).chain(50..100).collect::<Vec<_>>()
     );
-    // Without a rule, or where no backup is old enough, as far back as there are backups.
+    // Without a window, or if no backup is old enough, WAL is retained from the oldest backup onwards.
     assert_eq!(kept(&monthly, u64::MAX, &one, 1), (20..100).collect::<Vec<_>>());
     assert_eq!(kept(&monthly, 61, &one, 1), (20..100).collect::<Vec<_>>());
 }
 
 #[test]
 fn after_a_recovery_to_an_older_moment_its_way_stays_with_all_that_follows() {
-    // On day 85 the server went back to position 40, on a new timeline; no backup of that one yet.
+    // On day 85 the server was recovered to position 40, on a new timeline that has no backup yet.
     let before = [snapshot(80, 1, 70, 71), snapshot(60, 1, 30, 31)];
     let both = [(1, 0, true), (2, 40, true)];
     assert_eq!(kept(&before, 2, &both, 1), (30..100).collect::<Vec<_>>());
     assert_eq!(kept(&before, 2, &both, 2).len(), 100);
-    // With one the moments before it still belong to the window.
+    // Once the new timeline has a backup, earlier times still belong to the window.
     let after = [
         snapshot(95, 2, 45, 46),
         snapshot(80, 1, 70, 71),
@@ -105,7 +107,7 @@ fn after_a_recovery_to_an_older_moment_its_way_stays_with_all_that_follows() {
     ];
     assert_eq!(kept(&after, 10, &both, 1), (30..100).collect::<Vec<_>>());
     assert_eq!(kept(&after, 10, &both, 2).len(), 100);
-    // Later the old timeline goes, but for what its backups need themselves.
+    // Later the old timeline expires, except for the WAL that its backups need.
     let later = [snapshot(120, 2, 80, 81), after[0].clone(), after[1].clone()];
     assert_eq!(kept(&later, 10, &both, 1), [70, 71]);
     assert_eq!(kept(&later, 10, &both, 2), (45..100).collect::<Vec<_>>());
@@ -144,7 +146,7 @@ fn a_closed_journal_stays_until_later_ones_cover_the_window_or_its_snapshots_are
         sequence: Generation(1).first_snapshot() + day,
         ..snapshot(day, 1, 2, 2)
     };
-    for (newest_first, window, stays) in [
+    for (newest_first, window, is_retained) in [
         (vec![old.clone()], 7 * DAY, true),
         (vec![new(30), old.clone()], 7 * DAY, true),
         (vec![new(30), new(25), old.clone()], 7 * DAY, true),
@@ -152,7 +154,7 @@ fn a_closed_journal_stays_until_later_ones_cover_the_window_or_its_snapshots_are
         (vec![new(30), new(20), old], u64::MAX, true),
         (vec![new(30)], u64::MAX, false),
     ] {
-        assert_eq!(is_needed(Generation::FIRST, &newest_first, window), stays);
+        assert_eq!(is_needed(Generation::FIRST, &newest_first, window), is_retained);
     }
 }
 
@@ -164,7 +166,7 @@ fn a_silent_timeline_between_two_failovers_stays() {
         assert_eq!(kept(&backups, window, &all, 2).len(), 100);
         assert_eq!(kept(&backups[1..], window, &all, 2).len(), 100);
     }
-    // It goes once the window begins behind it.
+    // The timeline expires once the window starts after it.
     let later = [snapshot(120, 3, 90, 90), backups[0].clone(), backups[1].clone()];
     assert!(kept(&later, 7, &all, 2).is_empty());
 }
@@ -175,7 +177,7 @@ fn the_newest_timeline_stays_when_its_server_falls_silent() {
     let backups = [snapshot(70, 2, 40, 40), snapshot(60, 1, 20, 20)];
     assert_eq!(kept(&backups, u64::MAX, &all, 2).len(), 100);
     assert_eq!(kept(&backups[1..], 7, &all, 2).len(), 100);
-    // Also one that began with a recovery to before the newest backup.
+    // So does a timeline that began with a recovery to a point before the newest backup.
     let mut recovered = timelines(&all);
     recovered.get_mut("00000002").unwrap().last_at = 75 * DAY;
     let backups = [snapshot(70, 1, 40, 40), snapshot(60, 1, 20, 20)];
@@ -211,22 +213,22 @@ fn a_failover_to_a_moment_within_a_backup_keeps_the_way_from_the_one_before() {
 
 #[test]
 fn the_window_has_a_base_although_the_rules_keep_only_the_last() {
-    let mut fates: Vec<Fate> = Vec::new();
+    let mut decisions: Vec<Fate> = Vec::new();
     for day in 1..=60 {
-        fates.iter_mut().for_each(|fate| fate.stays.clear());
-        fates.insert(
+        decisions.iter_mut().for_each(|decision| decision.stays.clear());
+        decisions.insert(
             0,
             Fate {
                 snapshot: snapshot(day, 1, 1, 1),
                 stays: vec!["last".into()],
             },
         );
-        keep_bases(&mut fates, 14 * DAY);
-        fates.retain(|fate| !fate.stays.is_empty());
-        let reach = day - fates.last().unwrap().snapshot.sequence;
+        keep_bases(&mut decisions, 14 * DAY);
+        decisions.retain(|decision| !decision.stays.is_empty());
+        let days_covered = day - decisions.last().unwrap().snapshot.sequence;
         assert!(
-            fates.len() <= 3 && (14.min(day - 1)..28).contains(&reach),
-            "day {day}: {reach}"
+            decisions.len() <= 3 && (14.min(day - 1)..28).contains(&days_covered),
+            "day {day}: {days_covered}"
         );
     }
 }
@@ -239,10 +241,10 @@ fn production_keeps_its_wal_while_only_a_promoted_standby_is_backed_up() {
         snapshot(60, 1, 20, 20),
     ];
     for (case, count, window, last_day, from) in [
-        ("it archives", 3, 7 * DAY, 90, Some(20)),
-        ("it died within the window", 3, 7 * DAY, 84, Some(20)),
-        ("it has no backup", 2, 7 * DAY, 90, Some(0)),
-        ("nor a window", 2, u64::MAX, 88, Some(0)),
+        ("production still archives", 3, 7 * DAY, 90, Some(20)),
+        ("production failed within the window", 3, 7 * DAY, 84, Some(20)),
+        ("production has no backup", 2, 7 * DAY, 90, Some(0)),
+        ("no backup and no window", 2, u64::MAX, 88, Some(0)),
         ("a failover long ago", 2, 7 * DAY, 65, None),
         ("the same without a window", 2, u64::MAX, 65, None),
     ] {
@@ -259,13 +261,13 @@ fn the_base_of_a_timeline_goes_by_position_not_by_date() {
     let begin = format!("{:016X}", 30);
     for (case, ends, timeline, base) in [
         (
-            "as a rule the newest",
+            "usually the newest backup",
             [(1, 50), (1, 40), (1, 20)],
             "00000001",
             Some(0),
         ),
         (
-            "a delayed standby's is newest",
+            "the newest backup is from a delayed standby",
             [(1, 25), (1, 40), (1, 20)],
             "00000001",
             Some(1),
@@ -277,7 +279,7 @@ fn the_base_of_a_timeline_goes_by_position_not_by_date() {
             Some(1),
         ),
         (
-            "it has one of its own",
+            "the timeline has its own backup",
             [(1, 50), (2, 31), (1, 20)],
             "00000002",
             Some(1),

@@ -1,4 +1,4 @@
-//! The key objects of a store, held against those of the catalog.
+//! Compares the key objects in a store with those in the catalog, and repairs them.
 
 use crate::{
     catalog::{CatalogView, Queries as _},
@@ -10,7 +10,7 @@ use holdfast_net::sealed;
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
 use std::collections::BTreeMap;
 
-/// All key objects by vault and number; empty where one cannot be read.
+/// Reads all key objects, by vault and number. An unreadable one is returned as empty bytes.
 pub(crate) async fn key_objects_in(store: &dyn Store) -> Result<BTreeMap<VaultId, BTreeMap<u32, Bytes>>> {
     let mut all: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     let mut after = None;
@@ -46,9 +46,10 @@ pub(crate) async fn check_key_objects(store: &dyn Store, vault: VaultId, wanted:
     ))
 }
 
-/// Writes the catalog's key objects that the store lacks, and names them. A whole object is never replaced, whoever signed it.
+/// Writes the catalog's key objects that the store lacks, and returns their names. An intact object is never replaced,
+/// whoever signed it.
 pub(crate) async fn repair_keys(view: &CatalogView, store: &dyn Store) -> Result<Vec<ObjectName>> {
-    // The catalog first: an object is in the store before it is there.
+    // Read the catalog first, because an object is written to the store before it is added to the catalog.
     let wanted = view
         .vaults()?
         .into_iter()

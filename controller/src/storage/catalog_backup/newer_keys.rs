@@ -1,4 +1,5 @@
-//! Key epochs that the store has and the catalog lacks, because the controller was restored to a state before a rotation.
+//! Imports key epochs that are in the store but not in the catalog, because the controller was restored to a state
+//! before a rotation.
 
 use super::{Copies, key_objects_in};
 use crate::{

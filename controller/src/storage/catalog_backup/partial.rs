@@ -1,4 +1,5 @@
-//! The catalog's copy for a secondary store: it names only the snapshots and packs of the vaults that are placed there.
+//! Catalog backups for a secondary store. They list only the snapshots and packs of the vaults that are copied to that
+//! store.
 
 use super::{CatalogCopy, Copies, records::PartialFingerprint, tag};
 use crate::{blocking::blocking, catalog::Queries as _, error::Result, raft::Catalog};
@@ -8,22 +9,22 @@ use holdfast_net::catalog_copy::{self, COPY_MAX};
 use holdfast_store::{ObjectName, Store};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Longest delay of a copy that differs only in packs and WAL.
+/// Maximum delay of a backup if only packs and WAL have changed.
 const ROUTINE_INTERVAL_MS: u64 = 3600 * 1000;
-/// New snapshots cause one copy in a bucket per interval, after a burst of this many.
+/// In a bucket, new snapshots trigger one backup per interval, after an initial burst of `SNAPSHOT_BURST`.
 const SNAPSHOT_INTERVAL_MS: u64 = 15 * 60 * 1000;
 const SNAPSHOT_BURST: u64 = 4;
 
-/// The store's epoch, and the last deletion in the catalog. The latter is none during a garbage collection.
+/// The store's epoch, and the last deletion in the catalog (`None` during a garbage collection).
 type Occasion = (u64, Option<u64>);
 
-/// Remembers the last copy that one store got.
+/// Tracks the last catalog backup that was written to one secondary store.
 pub(crate) struct PartialCopies {
     is_rate_limited: bool,
-    /// The rate limit is used up until then.
+    /// The time at which the rate limit's burst is fully available again.
     limited_until: UnixMillis,
     last: Option<Written>,
-    /// Older copies were not read in this epoch, and may be corrupt.
+    /// Whether older backups must be checked for corruption, because they have not been read in this epoch.
     checks_old: bool,
 }
 
@@ -33,7 +34,7 @@ struct Written {
     names: Vec<ObjectName>,
 }
 
-/// A copy that waits until the store has all that it names.
+/// A backup that is held back until the store has every object that it lists.
 pub(crate) struct Prepared {
     version: Version,
     bytes: Bytes,
@@ -54,7 +55,7 @@ impl PartialCopies {
         }
     }
 
-    /// Reads the last copy back once in each epoch. If it is lost or corrupt, a new one is due.
+    /// Reads the last backup back once in each epoch. If it is lost or corrupt, a new one becomes due.
     pub async fn check(&mut self, store: &Arc<dyn Store>, epoch: u64) {
         let Some(last) = self.last.as_mut().filter(|last| last.version.occasion.0 != epoch) else {
             return;
@@ -71,7 +72,7 @@ impl PartialCopies {
         }
     }
 
-    /// When the next copy is due; none while the last one is current.
+    /// Returns when the next backup is due, or `None` while the last one is current.
     pub async fn due_at(
         &self,
         catalog: &Catalog,
@@ -82,17 +83,17 @@ impl PartialCopies {
             return Ok(Some(0));
         };
         let (view, vaults) = (catalog.view(), vaults.clone());
-        let (now, before) = (
+        let (current, previous) = (
             blocking(move || PartialFingerprint::of(&view, &vaults)).await?,
             &last.version.of,
         );
-        // The last copy may name what is about to be deleted from the store.
+        // The last backup may list objects that are about to be deleted from the store.
         let is_pruned = deletion.is_some() && deletion != last.version.occasion.1;
-        Ok(if now == *before {
+        Ok(if current == *previous {
             None
-        } else if now.settings != before.settings || is_pruned {
+        } else if current.settings != previous.settings || is_pruned {
             Some(0)
-        } else if now.snapshots != before.snapshots {
+        } else if current.snapshots != previous.snapshots {
             Some(
                 self.limited_until
                     .saturating_sub((SNAPSHOT_BURST - 1) * SNAPSHOT_INTERVAL_MS),
@@ -102,38 +103,42 @@ impl PartialCopies {
         })
     }
 
-    /// A copy of the catalog as it is now.
+    /// Creates a backup of the current catalog, restricted to `vaults`.
     pub async fn prepare(
         catalog: &Catalog,
         vaults: &BTreeSet<VaultId>,
-        occasion: Occasion,
+        epoch_and_deletion: Occasion,
     ) -> Result<Prepared> {
         let (view, now, vaults) = (catalog.view(), catalog.now(), vaults.clone());
         blocking(move || {
-            let of = PartialFingerprint::of(&view, &vaults)?;
+            let fingerprint = PartialFingerprint::of(&view, &vaults)?;
             let bytes = CatalogCopy::of(&view, now)?.only(&view, &vaults)?.seal()?.into();
-            let version = Version { of, occasion };
+            let version = Version {
+                of: fingerprint,
+                occasion: epoch_and_deletion,
+            };
             Ok(Prepared { version, bytes })
         })
         .await
     }
 
-    pub async fn write(&mut self, catalog: &Catalog, store: &Arc<dyn Store>, copy: Prepared) -> Result<()> {
+    pub async fn write(&mut self, catalog: &Catalog, store: &Arc<dyn Store>, backup: Prepared) -> Result<()> {
         let Some(meta) = catalog.view().meta()? else {
             return Ok(());
         };
-        let copies = Copies::new(catalog.clone(), Arc::clone(store));
-        let (names, at) = (copies.put_twice(tag(&meta), copy.bytes).await?, catalog.now());
+        let writer = Copies::new(catalog.clone(), Arc::clone(store));
+        let (names, at) = (writer.put_twice(tag(&meta), backup.bytes).await?, catalog.now());
         if self.is_rate_limited {
             self.limited_until = (self.limited_until.max(at) + SNAPSHOT_INTERVAL_MS)
                 .min(at + SNAPSHOT_BURST * SNAPSHOT_INTERVAL_MS);
         }
-        let version = copy.version;
+        let version = backup.version;
         self.last = Some(Written { version, at, names });
         Ok(())
     }
 
-    /// Separate from [`Self::write`], so that a store which refuses deletions does not receive the same copy again.
+    /// Removes older backups. This is separate from [`Self::write`], so that a store that refuses deletions does not
+    /// receive the same backup again.
     pub async fn remove_old(&mut self, catalog: &Catalog, store: &Arc<dyn Store>) -> Result<()> {
         let Some(meta) = catalog.view().meta()? else {
             return Ok(());

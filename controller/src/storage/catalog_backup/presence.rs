@@ -1,4 +1,4 @@
-//! Whether the roots and packs that the catalog counts on are in the store, by their lengths alone.
+//! Counts the registered roots and packs that are missing from the store. Only existence and length are checked.
 
 use super::records::collect;
 use crate::{
@@ -19,7 +19,7 @@ pub(super) async fn roots_missing(view: &CatalogView, store: &dyn Store) -> Resu
     )?);
     let mut missing = 0;
     for (vault, id, len) in roots {
-        // A collection may have taken it meanwhile.
+        // Garbage collection may have deleted the root in the meantime.
         if store.head(&ObjectName::root(&vault, &id)).await? != Some(len)
             && (view.snapshot(id)?.is_some() || view.journal_page(id)?.is_some())
         {

@@ -1,4 +1,4 @@
-//! What a copy of the catalog holds, and when a new one is due.
+//! The content of a catalog backup, and the fingerprints that show when a new one is due.
 
 use crate::{
     catalog::{
@@ -21,19 +21,19 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
-/// Audit records that are searched for a change of a snapshot.
+/// Number of recent audit records that are searched for a change to a snapshot.
 const AUDIT_SEARCHED: usize = 32;
 
-/// What a copy holds. Recovery reads some of the fields by their names (`common/restore/src/recover/inventory.rs`); version 1 ended
-/// with `snapshots`.
+/// The content of a catalog backup. The offline restore reads some of the fields by name
+/// (`common/restore/src/recover/inventory.rs`). Version 1 ended with `snapshots`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CatalogCopy {
-    /// Version of this form.
+    /// The format version.
     pub version: u32,
     /// Index of the last entry applied.
     pub applied_index: u64,
-    /// The cluster.
+    /// The cluster's identity.
     pub meta: Option<Meta>,
     /// All vaults.
     pub vaults: Vec<Vault>,
@@ -43,7 +43,7 @@ pub struct CatalogCopy {
     pub sources: Vec<Source>,
     /// All snapshots.
     pub snapshots: Vec<Snapshot>,
-    /// When it was made.
+    /// When the backup was made.
     pub written_at: UnixMillis,
     /// All policies.
     pub policies: Vec<PolicyRecord>,
@@ -51,17 +51,17 @@ pub struct CatalogCopy {
     pub plans: Vec<(SourceRef, Name)>,
     /// All recovery plans, without their runs.
     pub recovery_plans: Vec<PlanRecord>,
-    /// The further stores.
+    /// The secondary stores.
     pub replicas: Vec<ReplicaRecord>,
-    /// What was found about each source's backups.
+    /// The recorded problems of each source's backups.
     pub findings: Vec<(SourceRef, Findings)>,
     /// The packs that were corrupt or missing in the primary store.
     pub damaged_packs: Vec<PackId>,
     /// All groups.
     pub groups: Vec<GroupSpec>,
-    /// Their runs, and those of deleted groups.
+    /// The runs of all groups, including deleted groups.
     pub group_runs: Vec<GroupRun>,
-    /// Pages that hold the archived WAL of each source.
+    /// The pages that hold the archived WAL of each source.
     pages: Vec<(SourceRef, Vec<SnapshotId>)>,
     contents: Vec<VaultContent>,
 }
@@ -79,7 +79,7 @@ impl CatalogCopy {
             version: 2,
             applied_index: view.applied_index(),
             meta: view.meta()?,
-            // Before the snapshots, so that the copy has those that the runs name.
+            // Read before the snapshots, so that the backup contains every snapshot that the runs refer to.
             group_runs: collect(
                 |after| view.list::<GroupRun>(&[keys::GROUP_RUN], after, LIST_PAGE),
                 identity,
@@ -114,7 +114,7 @@ impl CatalogCopy {
                 copy.pages.push((source.clone(), pages));
             }
         }
-        // Last: all that the roots above need was registered before them.
+        // Read the packs last, because every pack that the roots above need was registered before those roots.
         for vault in &copy.vaults {
             copy.contents.push(VaultContent {
                 vault: vault.id,
@@ -128,7 +128,7 @@ impl CatalogCopy {
         Ok(copy)
     }
 
-    /// Without the snapshots, pages and packs of other vaults.
+    /// Removes the snapshots, pages and packs of all other vaults.
     pub(super) fn only(mut self, view: &CatalogView, vaults: &BTreeSet<VaultId>) -> Result<Self> {
         self.snapshots.retain(|snapshot| vaults.contains(&snapshot.vault));
         for (source, pages) in std::mem::take(&mut self.pages) {
@@ -162,14 +162,14 @@ impl CatalogCopy {
     }
 }
 
-/// Differs when a copy would.
+/// Hashes of the catalog that change whenever the content of a backup would.
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct Fingerprint {
-    /// Keys, settings and snapshots: copied at once.
+    /// Keys, settings and snapshots, whose changes are backed up at once.
     pub urgent: u64,
-    /// Packs and WAL, which change all the time.
+    /// Packs and WAL, which change constantly.
     routine: u64,
-    /// The last audit record about snapshots, WAL or access, such as a hold or a revocation.
+    /// The sequence number of the last audit record about snapshots, WAL or access, such as a hold or a revocation.
     audited: u64,
 }
 
@@ -207,12 +207,12 @@ impl Fingerprint {
     }
 }
 
-/// Differs when the copy for a store with only some vaults would. Backups to other vaults do not change it.
+/// The fingerprint for a store that holds only some vaults. Backups to other vaults do not change it.
 #[derive(PartialEq, Eq)]
 pub(super) struct PartialFingerprint {
     /// Keys, settings and holds.
     pub settings: u64,
-    /// Which snapshots exist, which are deleted, and the findings against their sources.
+    /// Which snapshots exist, which are deleted, and the recorded problems of their sources.
     pub snapshots: u64,
     /// Packs and WAL.
     routine: u64,
@@ -264,7 +264,7 @@ impl PartialFingerprint {
     }
 }
 
-/// Hashes the keys, stores, policies and hosts, which every copy has.
+/// Hashes the keys, stores, policies and agents, which every catalog backup contains.
 fn hash_settings(view: &CatalogView, hasher: &mut DefaultHasher) -> Result<()> {
     for vault in view.vaults()? {
         vault.key_objects.hash(hasher);
@@ -292,7 +292,7 @@ fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher
         .deadline
         .map(|deadline| (deadline.sequence, deadline.at))
         .hash(hasher);
-    // A run ends after its last snapshot has become visible.
+    // A run ends only after its last snapshot has become visible, so it is hashed separately.
     view.group_of(&source.source)?
         .map(|group| group.last_number)
         .hash(hasher);
@@ -320,15 +320,15 @@ fn damaged_packs(view: &CatalogView) -> Result<Vec<PackId>> {
     Ok(view.damaged_packs(None)?.iter().map(|damage| damage.id).collect())
 }
 
-/// A part of each record of a list.
+/// Reads all pages of a list, and maps each record with `extract`.
 pub(super) fn collect<T, U>(
-    page: impl Fn(Option<&[u8]>) -> Result<Page<T>>,
-    part: impl Fn(T) -> U,
+    read_page: impl Fn(Option<&[u8]>) -> Result<Page<T>>,
+    extract: impl Fn(T) -> U,
 ) -> Result<Vec<U>> {
     let (mut all, mut after) = (Vec::new(), None);
     loop {
-        let next = page(after.as_deref())?;
-        all.extend(next.items.into_iter().map(&part));
+        let next = read_page(after.as_deref())?;
+        all.extend(next.items.into_iter().map(&extract));
         after = next.next;
         if after.is_none() {
             return Ok(all);

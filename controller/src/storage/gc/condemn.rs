@@ -1,9 +1,12 @@
-//! Carrying out a plan beside backups. Packs are condemned: from then on no commit and no page that is checked relies on them, and one that
-//! was checked before is checked again. Then it is looked once at what became visible since the marking; what that reaches is spared,
-//! and the rest is deleted.
+//! Executes a garbage collection plan concurrently with backups.
 //!
-//! **Architecture invariants.** Snapshots are forgotten before the marking alone. Index and catalog learn of a verdict in this order, under
-//! [`crate::index::ChunkIndex::verdict`]. The order of steps was searched exhaustively in a model for one that loses a chunk.
+//! Packs are first condemned. From then on no check of a commit or journal page relies on them, and earlier checks are
+//! repeated. The roots that became visible since marking are then marked once. Condemned packs that they need are
+//! spared, and the rest are deleted.
+//!
+//! **Architecture invariants.** Snapshots are forgotten only before marking. A pack is condemned in the index first and
+//! then in the catalog, under [`crate::index::ChunkIndex::verdict`]. An exhaustive search of a model checked these
+//! steps for an ordering that loses a chunk.
 
 use super::{BATCH, Gc, PackPlan, Plan, execute::GROUP_BYTES, mark::Live};
 use crate::{
@@ -13,15 +16,15 @@ use crate::{
 use holdfast_core::{PackId, VaultId};
 use std::collections::HashSet;
 
-/// Bytes of copies after which their originals are deleted: so much room the copying takes at most.
+/// Originals are deleted after this many bytes have been rewritten, which bounds the extra space that rewriting needs.
 const ROUND_BYTES: u64 = 1 << 30;
 
 impl Gc {
-    /// Does what the plan says and returns the bytes that were freed.
+    /// Executes the plan and returns the number of bytes freed.
     pub(super) async fn execute_beside(&self, fence: u64, plan: &Plan, live: &mut Live) -> Result<u64> {
         let Some(vault) = plan.vault else { return Ok(0) };
         let mut freed = self.retire(fence, vault, plan.delete.clone(), live).await?;
-        let (mut group, mut retired, mut written) = (Vec::new(), Vec::new(), 0);
+        let (mut group, mut originals, mut written) = (Vec::new(), Vec::new(), 0);
         let mut packs = plan.rewrite.iter().peekable();
         while let Some(pack) = packs.next() {
             group.push(pack.clone());
@@ -35,19 +38,20 @@ impl Gc {
             let copied = self
                 .rewrite_or_keep(fence, vault, &std::mem::take(&mut group), plan, live)
                 .await?;
-            retired.extend(copied.originals);
+            originals.extend(copied.originals);
             written += copied.written;
             if is_last || written >= ROUND_BYTES {
-                let gone = self
-                    .retire(fence, vault, std::mem::take(&mut retired), live)
+                let deleted_bytes = self
+                    .retire(fence, vault, std::mem::take(&mut originals), live)
                     .await?;
-                freed += gone.saturating_sub(std::mem::take(&mut written));
+                freed += deleted_bytes.saturating_sub(std::mem::take(&mut written));
             }
         }
         Ok(freed)
     }
 
-    /// Condemns packs, spares those that something reaches by now, and deletes the others.
+    /// Condemns packs, spares those that have become reachable, and deletes the others. Returns the number of bytes
+    /// deleted.
     async fn retire(
         &self,
         fence: u64,
@@ -84,7 +88,7 @@ impl Gc {
         self.delete(fence, &packs).await
     }
 
-    /// Takes condemned packs off.
+    /// Lifts the condemnation of these packs, in the catalog and then in the index.
     pub(super) async fn spare(&self, fence: u64, packs: &[PackId]) -> Result<()> {
         for packs in packs.chunks(BATCH) {
             let _verdict = self.index.verdict().await;

@@ -1,4 +1,4 @@
-//! Carrying out a plan: dead packs first, which makes room, then copying, group by group.
+//! Executes a garbage collection plan: deletes dead packs first to free space, then rewrites sparse packs in groups.
 
 use super::{BATCH, Gc, PackPlan, Plan, mark::Live};
 use crate::{
@@ -12,19 +12,19 @@ use holdfast_repo::{PackDirectory, PackEntry, PackWriter};
 use holdfast_store::{Finished, ObjectName, read_places};
 use std::collections::HashSet;
 
-/// Live bytes that are copied before their originals are deleted: one new pack's worth of data.
+/// Live bytes to copy before their original packs are deleted: about one new pack.
 pub(super) const GROUP_BYTES: u64 = limits::PACK_TARGET as u64;
 
-/// What became of a group of packs.
+/// The result of rewriting a group of packs.
 #[derive(Default)]
 pub(super) struct Copied {
-    /// Those that nothing needs any more.
+    /// The original packs, which are no longer needed.
     pub originals: Vec<PackPlan>,
-    /// Bytes of the new ones.
+    /// Total size of the new packs in bytes.
     pub written: u64,
 }
 
-/// New packs of a group: nodes and data stay apart.
+/// Writers for a group's new packs. Nodes and data go into separate packs.
 struct Writers {
     nodes: PackWriter,
     data: PackWriter,
@@ -39,7 +39,7 @@ impl Writers {
 }
 
 impl Gc {
-    /// Does what the plan says and returns the bytes that were freed.
+    /// Executes the plan and returns the number of bytes freed.
     pub(super) async fn execute(&self, fence: u64, plan: &Plan, live: &Live) -> Result<u64> {
         let Some(vault) = plan.vault else { return Ok(0) };
         let mut freed = 0;
@@ -59,7 +59,7 @@ impl Gc {
         Ok(freed)
     }
 
-    /// Copies what is live in these packs, and deletes them.
+    /// Copies the live blobs out of these packs, then deletes the packs.
     async fn replace(
         &self,
         fence: u64,
@@ -73,7 +73,7 @@ impl Gc {
         Ok(freed.saturating_sub(copied.written))
     }
 
-    /// Where there is no room to copy, or a blob is damaged, the originals stay: that is no failure of the run.
+    /// Rewrites a group. If space is short or a blob is damaged, the originals are kept and the run does not fail.
     pub(super) async fn rewrite_or_keep(
         &self,
         fence: u64,
@@ -126,7 +126,7 @@ impl Gc {
         for nodes in [true, false] {
             self.close(fence, vault, &mut writers, nodes).await?;
         }
-        // A copy that is byte for byte its original would take itself away.
+        // A new pack that is identical to its original has the same ID, and must not be deleted.
         let originals = group.iter().filter(|pack| !writers.made.contains(&pack.id));
         Ok(Copied {
             originals: originals.cloned().collect(),
@@ -142,7 +142,7 @@ impl Gc {
         wanted: &[PackEntry],
         writers: &mut Writers,
     ) -> Result<()> {
-        let places: Vec<Location> = wanted
+        let locations: Vec<Location> = wanted
             .iter()
             .map(|entry| Location {
                 pack,
@@ -150,7 +150,7 @@ impl Gc {
                 len: entry.len,
             })
             .collect();
-        let blobs = read_places(&*self.store, &places).await?;
+        let blobs = read_places(&*self.store, &locations).await?;
         for (entry, blob) in wanted.iter().zip(blobs) {
             let blob = blob.filter(|blob| entry.matches(blob)).ok_or_else(|| {
                 self.index.suspect(pack);
@@ -178,7 +178,7 @@ impl Gc {
         Ok(())
     }
 
-    /// Writes a new pack durably, registers it, indexes it: from then on its originals are not needed.
+    /// Writes a new pack durably, then registers and indexes it. After that, its originals are no longer needed.
     async fn keep_pack(
         &self,
         fence: u64,
@@ -230,7 +230,8 @@ impl Gc {
         Ok(Some((id, len)))
     }
 
-    /// Deletes packs: in the catalog, for ever; then in the index; then their files. What the catalog keeps stays.
+    /// Deletes packs: permanently in the catalog, then from the index, then from the store. Packs that the catalog
+    /// declines to delete are kept. Returns the number of bytes deleted.
     pub(super) async fn delete(&self, fence: u64, packs: &[PackPlan]) -> Result<u64> {
         let mut freed = 0;
         for packs in packs.chunks(BATCH) {
@@ -238,16 +239,16 @@ impl Gc {
             let command = Command::GcDelete { fence, packs: ids };
             self.catalog.propose(Actor::System, None, command).await?;
             let view = self.catalog.view();
-            let mut gone = Vec::with_capacity(packs.len());
+            let mut deleted = Vec::with_capacity(packs.len());
             for pack in packs {
                 if view.pack_deleted_at(pack.id)?.is_some() {
-                    gone.push(pack.id);
+                    deleted.push(pack.id);
                     freed += pack.len;
                 }
             }
-            let removed = gone.clone();
+            let removed = deleted.clone();
             self.index.blocking(move |index| index.remove(&removed)).await?;
-            for id in &gone {
+            for id in &deleted {
                 self.store.delete(&ObjectName::pack(id)).await?;
             }
         }

@@ -17,13 +17,14 @@ use holdfast_proto::v1::TakeOverResponse;
 use holdfast_store::ObjectKind;
 use std::{collections::HashMap, sync::Arc};
 
-/// Most holds, and most sources, that the answer to an import names.
+/// Maximum number of holds, and of sources, listed in the response to an import.
 const LISTED_MAX: usize = 200;
 
 impl Gc {
-    /// The survivor may have lagged: its catalog then lists objects that never arrived, and has deleted packs that were to be
-    /// replaced by them. Registers those packs again, repairs from secondary stores, and records the rest as damaged, so that it
-    /// is never mistaken for absent. Runs before the controller serves.
+    /// Repairs the store after a forced failover. The surviving member may have lagged: its catalog then lists objects
+    /// that never arrived, and records the deletion of packs that those objects were to replace. Registers those packs
+    /// again, repairs from secondary stores, and records the rest as damaged, so that it is never mistaken for absent.
+    /// Runs before the controller starts serving.
     pub(crate) async fn check_after_forced_failover(&self) -> Result<()> {
         let view = self.catalog.view();
         if view.roster()?.is_none_or(|roster| roster.members.len() > 1) || Split::read(&view)?.is_none() {
@@ -116,7 +117,7 @@ impl Gc {
         Ok(())
     }
 
-    /// Describes the sources of which retention would delete more than it did in a former member's catalog.
+    /// Describes the sources for which retention would delete more than it did in a former member's catalog.
     pub(super) fn weaker_policies(&self, old: &CatalogCopy) -> Result<Vec<String>> {
         let (view, mut found) = (self.catalog.view(), Vec::new());
         if Split::read(&view)?.is_none() {

@@ -1,7 +1,8 @@
-//! Copies the snapshots that only a secondary store has into the primary store, so that a takeover can add them to the catalog.
+//! Copies the snapshots that only a secondary store has into the primary store, so that a takeover can add them to the
+//! catalog.
 //!
-//! Roots are copied before their packs are registered. After an interruption they stop the collection of their vault, which would
-//! otherwise delete those packs for good, until the takeover is repeated.
+//! Roots are copied before their packs are registered. After an interruption, these roots block garbage collection in
+//! their vault until the takeover is repeated. Collection would otherwise delete the packs permanently.
 
 use super::{
     Gc, GenuineRoot,
@@ -22,11 +23,11 @@ use holdfast_repo::{
 use holdfast_store::{ObjectKind, Store};
 use std::collections::HashSet;
 
-/// Packs in memory at a time.
+/// Maximum number of packs in memory at a time.
 const TRANSFERS: usize = 4;
 
 impl Gc {
-    /// Reads those of the roots that the catalog has never known.
+    /// Reads the roots that the catalog has never recorded from the secondary store `from`.
     pub(super) async fn find_importable<'t>(
         &self,
         from: &dyn Store,
@@ -52,8 +53,8 @@ impl Gc {
         Ok(wanted)
     }
 
-    /// Copies the roots after the unknown packs of their vaults, and returns those that the primary store lacked.
-    /// The caller keeps sessions and collections out until the packs are registered.
+    /// Copies the unknown packs of the roots' vaults, then the roots. Returns the roots that the primary store lacked.
+    /// The caller blocks sessions and collections until the packs are registered.
     pub(super) async fn import(&self, from: &dyn Store, wanted: &[&Found]) -> Result<HashSet<RootId>> {
         let mut copied = HashSet::new();
         if wanted.is_empty() {

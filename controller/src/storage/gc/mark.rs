@@ -1,4 +1,5 @@
-//! Marking: every chunk that a snapshot of a vault reaches, by the links in the clear.
+//! The mark phase of garbage collection: follows unencrypted links to find every chunk that a vault's snapshots and
+//! journal pages reach.
 
 use super::{
     Gc,
@@ -25,15 +26,16 @@ use std::{
     sync::Arc,
 };
 
-/// Most live chunks of one vault that are marked: some 8 bytes each, so at most about 600 MiB while a collection runs.
+/// Maximum number of live chunks per vault. At about 8 bytes each, marking needs at most about 600 MiB.
 const LIVE_MAX: usize = 64 << 20;
 
-/// Most chunks with several places of which one run keeps a single place: about 15 MiB. Of further ones all places stay for now.
+/// Maximum number of duplicated chunks that one run reduces to a single location: about 15 MiB. Further ones keep all
+/// their locations for now.
 const REPEATED_MAX: usize = 200_000;
-/// Nodes whose links are held at once: 4 MiB at worst.
+/// Nodes whose links are held in memory at once: 4 MiB at worst.
 const NODES_MARKED: usize = NODES_AT_ONCE / 4;
 
-/// The first half of an id.
+/// The first 16 bytes of a chunk ID.
 type Half = [u8; 16];
 
 fn half(id: &ChunkId) -> Half {
@@ -42,25 +44,29 @@ fn half(id: &ChunkId) -> Half {
     half
 }
 
-/// What is live in one vault. Bounded by [`LIVE_MAX`]; vaults are taken one after the other.
+/// The live chunks of one vault. Bounded by [`LIVE_MAX`]; vaults are processed one at a time.
 #[derive(Default)]
 pub(super) struct Live {
-    /// Nodes, whole: a node that counted for another one would take all below it along, and who makes an id chooses it.
+    /// Nodes, by full ID. A collision would leave a whole subtree unmarked, and the writer of a chunk can choose its
+    /// ID.
     nodes: IdSet<30>,
-    /// All else by nine bytes: of ten million ids two share them in one of a hundred million collections.
+    /// All other chunks, by a 9-byte prefix. With ten million IDs, a collision occurs in one of a hundred million
+    /// collections.
     leaves: IdSet<7>,
-    /// Those with more than one place.
+    /// Live chunks that have more than one location.
     repeated: HashSet<Half>,
-    /// Damaged packs, each with packs that hold all that is live in it; none where there is no other place for some of that.
+    /// For each damaged pack, the intact packs that hold all its live chunks; `None` if some live chunk has no other
+    /// location.
     damaged: HashMap<PackId, Option<BTreeSet<PackId>>>,
-    /// Snapshots and pages that were marked from.
+    /// The snapshots and pages that have been marked.
     roots: HashSet<SnapshotId>,
-    /// Packs that were there by then stay: a page whose root is gone may need any of them.
+    /// Packs registered up to this time are kept, because a page whose root is missing may need any of them.
     pub kept_until: UnixMillis,
     pub unreadable: Option<Unreadable>,
-    /// Marking continues after an unreadable object. Set only before the plan is made, which allows for it.
+    /// Whether marking continues after an unreadable object. Set only before the plan is made, because the plan
+    /// accounts for such objects.
     skips_unreadable: bool,
-    /// Packs that are condemned, and those among them that alone hold something which was reached since.
+    /// The condemned packs, and those among them that hold the only copies of a chunk marked since.
     pub condemned: HashSet<PackId>,
     pub needed: BTreeSet<PackId>,
 }
@@ -78,76 +84,76 @@ impl Live {
         self.damaged.contains_key(&pack)
     }
 
-    /// Packs that hold all that is live in a damaged one, if there are any.
+    /// The packs that hold all live chunks of a damaged pack, if there are any.
     pub fn instead_of(&self, pack: PackId) -> Option<&BTreeSet<PackId>> {
         self.damaged.get(&pack)?.as_ref()
     }
 
-    /// Notes an unreadable object below a root, or fails if the index of the root's commit is unknown.
-    fn note_unreadable(&mut self, whose: &str, why: String, committed_index: Option<u64>) -> Result<()> {
+    /// Records an unreadable object below a root. Fails if the index of the root's commit is unknown.
+    fn note_unreadable(&mut self, owner: &str, reason: String, committed_index: Option<u64>) -> Result<()> {
         let Some(committed_index) = committed_index.filter(|_| self.skips_unreadable) else {
-            return Err(stop(whose, &why));
+            return Err(stop(owner, &reason));
         };
         if self
             .unreadable
             .as_ref()
             .is_none_or(|known| known.committed_index < committed_index)
         {
-            let whose = whose.to_owned();
+            let owner = owner.to_owned();
             self.unreadable = Some(Unreadable {
-                whose,
-                why,
+                whose: owner,
+                why: reason,
                 committed_index,
             });
         }
         Ok(())
     }
 
-    /// Takes note of where a live chunk lies.
-    fn note_places(&mut self, places: &[Location]) {
-        let is_condemned = |place: &Location| self.condemned.contains(&place.pack);
-        if !self.condemned.is_empty() && places.iter().all(is_condemned) {
-            self.needed.extend(places.iter().map(|place| place.pack));
+    /// Updates `needed` and `damaged` from the locations of a live chunk.
+    fn note_places(&mut self, locations: &[Location]) {
+        let is_condemned = |location: &Location| self.condemned.contains(&location.pack);
+        if !self.condemned.is_empty() && locations.iter().all(is_condemned) {
+            self.needed.extend(locations.iter().map(|location| location.pack));
         }
         if self.damaged.is_empty() {
             return;
         }
-        let good = places
+        let intact = locations
             .iter()
-            .map(|place| place.pack)
+            .map(|location| location.pack)
             .find(|pack| !self.is_damaged(*pack));
-        for place in places {
-            if let Some(instead) = self.damaged.get_mut(&place.pack) {
-                match good {
-                    Some(good) => instead.iter_mut().for_each(|packs| {
-                        packs.insert(good);
+        for location in locations {
+            if let Some(replacements) = self.damaged.get_mut(&location.pack) {
+                match intact {
+                    Some(intact) => replacements.iter_mut().for_each(|packs| {
+                        packs.insert(intact);
                     }),
-                    None => *instead = None,
+                    None => *replacements = None,
                 }
             }
         }
     }
 }
 
-/// Of a live chunk that lies in several packs, byte for byte the same, one place is enough: the newest.
-/// (A collection that was interrupted after copying leaves such pairs; keeping the copy ends it.)
+/// Chooses which pack keeps a live blob that is stored identically in several packs: the newest. A collection that was
+/// interrupted after rewriting leaves such duplicates, and keeping the newer one completes its work.
 #[derive(Default)]
 pub(super) struct Copies(HashMap<(Half, [u8; 16]), u32>);
 
 impl Copies {
-    /// Notes that pack number `pack` holds this blob; returns the pack that held it before.
+    /// Records that pack number `pack` keeps this blob. Returns the pack that kept it before.
     pub fn claim(&mut self, id: &ChunkId, check: [u8; 16], pack: u32) -> Option<u32> {
         self.0.insert((half(id), check), pack)
     }
 
-    /// Whether the place in that pack is the one that counts.
+    /// Whether pack number `pack` is the one that keeps this blob.
     pub fn is_kept(&self, id: &ChunkId, check: [u8; 16], pack: u32) -> bool {
         self.0.get(&(half(id), check)).is_none_or(|kept| *kept == pack)
     }
 }
 
 impl Gc {
-    /// As [`Self::mark`], but continues after unreadable roots and nodes, and notes them in `live`.
+    /// Like [`Self::mark`], but continues after unreadable roots and nodes, and records them in `live`.
     pub(super) async fn mark_readable(
         &self,
         view: &CatalogView,
@@ -161,7 +167,7 @@ impl Gc {
         marked
     }
 
-    /// Marks from all snapshots and pages of a vault but `without`, and those that were marked from before.
+    /// Marks from all snapshots and pages of a vault, skipping those in `without` and those already marked.
     pub(super) async fn mark(
         &self,
         view: &CatalogView,
@@ -195,8 +201,8 @@ impl Gc {
         self.mark_journals(view, &reader, live).await
     }
 
-    /// Marks from roots of a vault that only the store knows. Where one of them leads to what is in no registered pack, the
-    /// catalog lacks packs too: then nothing can be said of the vault.
+    /// Marks from the vault's roots that are in the store but not in the catalog. Fails if one references a chunk
+    /// outside the registered packs: the catalog then lacks packs too, so the vault cannot be collected safely.
     pub(super) async fn mark_unknown(
         &self,
         vault: &Vault,
@@ -207,7 +213,7 @@ impl Gc {
         for root in unknown.iter().filter(|root| root.0 == vault.id) {
             let name = name(root);
             let bytes = match self.store.get(&name, limits::ROOT_MAX).await {
-                // It was being refused when it was listed.
+                // The root was rejected and deleted after it was listed.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 other => other?,
             };
@@ -234,13 +240,13 @@ impl Gc {
     }
 
     async fn mark_snapshot(&self, reader: &LinkReader, snapshot: &Snapshot, live: &mut Live) -> Result<()> {
-        let whose = format!("snapshot {} of {}", snapshot.id, snapshot.source);
+        let owner = format!("snapshot {} of {}", snapshot.id, snapshot.source);
         let root = root_object(&*self.store, snapshot).await;
         let committed_index = Some(snapshot.committed_index).filter(|index| *index > 0);
-        self.mark_root(reader, &whose, root, committed_index, live).await
+        self.mark_root(reader, &owner, root, committed_index, live).await
     }
 
-    /// Every page of a journal is kept, whatever became of its files.
+    /// Marks from every recorded journal page, even if its files have been pruned.
     async fn mark_journals(&self, view: &CatalogView, reader: &LinkReader, live: &mut Live) -> Result<()> {
         let mut after = None;
         loop {
@@ -250,10 +256,10 @@ impl Gc {
                 if live.roots.contains(id) {
                     continue;
                 }
-                let whose = format!("journal page {id} of {source}");
+                let owner = format!("journal page {id} of {source}");
                 if self.store.head(&name(&(page.vault, *id))).await?.is_none() {
                     tracing::warn!(
-                        whose,
+                        whose = owner,
                         "the root is missing from the store; earlier packs are retained"
                     );
                     live.kept_until = live.kept_until.max(page.at);
@@ -261,7 +267,7 @@ impl Gc {
                     continue;
                 }
                 let root = page_object(&*self.store, page).await;
-                self.mark_root(reader, &whose, root, None, live).await?;
+                self.mark_root(reader, &owner, root, None, live).await?;
                 live.roots.insert(*id);
             }
             after = pages.next;
@@ -274,7 +280,7 @@ impl Gc {
     async fn mark_root(
         &self,
         reader: &LinkReader,
-        whose: &str,
+        owner: &str,
         root: Result<bytes::Bytes>,
         committed_index: Option<u64>,
         live: &mut Live,
@@ -283,35 +289,35 @@ impl Gc {
             Ok(root) => root,
             Err(error) => {
                 return live.note_unreadable(
-                    whose,
+                    owner,
                     format!("its root cannot be read ({error})"),
                     committed_index,
                 );
             }
         };
-        let mut nodes = self.mark_links(reader, whose, &root.links.0, live).await?;
+        let mut nodes = self.mark_links(reader, owner, &root.links.0, live).await?;
         while !nodes.is_empty() {
             let batch = nodes.split_off(nodes.len().saturating_sub(NODES_MARKED));
-            // Together: sorted look-ups find their neighbours in the cache.
+            // Collect the whole batch's links first, because sorted lookups hit the cache more often.
             let mut below = Vec::new();
             for (id, links) in batch.iter().zip(reader.links(&batch).await?) {
                 match links {
                     Some(links) => below.extend(links),
                     None => {
-                        live.note_unreadable(whose, format!("its node {id} cannot be read"), committed_index)?
+                        live.note_unreadable(owner, format!("its node {id} cannot be read"), committed_index)?
                     }
                 }
             }
-            nodes.extend(self.mark_links(reader, whose, &below, live).await?);
+            nodes.extend(self.mark_links(reader, owner, &below, live).await?);
         }
         Ok(())
     }
 
-    /// Marks these; returns the nodes among them that were not marked before.
+    /// Marks the linked chunks, and returns the nodes among them that were not marked before.
     async fn mark_links(
         &self,
         reader: &LinkReader,
-        whose: &str,
+        owner: &str,
         links: &[Link],
         live: &mut Live,
     ) -> Result<Vec<ChunkId>> {
@@ -338,14 +344,14 @@ impl Gc {
         let mut nodes = Vec::new();
         for part in new.chunks(limits::IDS_PER_QUERY) {
             let (vault, ids) = (reader.vault, part.iter().map(|link| link.id).collect::<Vec<_>>());
-            let places = reader
+            let locations = reader
                 .index
                 .blocking(move |index| index.locate(vault, &ids))
                 .await?;
-            for (link, places) in part.iter().zip(places) {
-                live.note_places(&places);
-                match places.len() {
-                    0 => return Err(stop(whose, &format!("its chunk {} is not in any pack", link.id))),
+            for (link, locations) in part.iter().zip(locations) {
+                live.note_places(&locations);
+                match locations.len() {
+                    0 => return Err(stop(owner, &format!("its chunk {} is not in any pack", link.id))),
                     1 => {}
                     _ if live.repeated.len() >= REPEATED_MAX => {}
                     _ => {
@@ -361,7 +367,7 @@ impl Gc {
     }
 }
 
-/// What is told when the store is ahead of the catalog: only an operator knows what of it is still needed.
+/// The error for a store that is newer than the catalog. Only an operator can decide which of its data is still needed.
 fn older_than_its_store(vault: &Vault, name: &ObjectName) -> Error {
     Error::refused(
         ErrorKind::Conflict,

@@ -1,4 +1,4 @@
-//! Tidying: objects in the store that the catalog does not know any more, or never came to know.
+//! Removes orphans from the store: objects that the catalog has deleted or never registered.
 
 use super::{
     Gc,
@@ -14,7 +14,7 @@ use holdfast_store::{Area, ObjectKind, ObjectName};
 use std::collections::HashSet;
 
 impl Gc {
-    /// Removes roots that nobody needs, and that no session can commit any more.
+    /// Removes roots that are unused and that no session can commit any more.
     pub(super) async fn remove_roots(&self, dead: &[RootId]) -> Result<()> {
         let view = self.catalog.view();
         for root in dead {
@@ -29,14 +29,14 @@ impl Gc {
         Ok(())
     }
 
-    /// Removes files of deleted packs, and what interrupted uploads left. No session is open meanwhile, so nothing here is still to
-    /// be registered. Of vaults that were `left_alone`, packs that were never registered stay: they may hold what was missing there.
-    /// Beside backups those of deleted packs alone go: their names never come back.
+    /// Removes the files of deleted packs, and packs left by interrupted uploads. In an exclusive run no session is
+    /// open, so none of these can still be registered. Unregistered packs of `damaged_vaults` are kept, because they
+    /// may hold the missing data. A concurrent run removes only deleted packs, whose IDs are never reused.
     pub(super) async fn tidy(
         &self,
         view: &CatalogView,
-        left_alone: &HashSet<VaultId>,
-        is_beside: bool,
+        damaged_vaults: &HashSet<VaultId>,
+        is_concurrent: bool,
     ) -> Result<()> {
         let mut after = None;
         loop {
@@ -48,10 +48,10 @@ impl Gc {
             after = Some(last.name.clone());
             for listed in page {
                 if let Some(ObjectKind::Pack(id)) = listed.name.kind()
-                    && if is_beside {
+                    && if is_concurrent {
                         view.pack_deleted_at(id)?.is_some() && !view.pack_exists(id)?
                     } else {
-                        self.is_refuse(view, id, left_alone).await?
+                        self.is_refuse(view, id, damaged_vaults).await?
                     }
                 {
                     tracing::info!(name = %listed.name, "removing an unreferenced pack");
@@ -61,20 +61,26 @@ impl Gc {
         }
     }
 
-    async fn is_refuse(&self, view: &CatalogView, id: PackId, left_alone: &HashSet<VaultId>) -> Result<bool> {
+    async fn is_refuse(
+        &self,
+        view: &CatalogView,
+        id: PackId,
+        damaged_vaults: &HashSet<VaultId>,
+    ) -> Result<bool> {
         if view.pack_exists(id)? {
             return Ok(false);
         }
         if view.pack_deleted_at(id)?.is_some() {
             return Ok(true);
         }
-        // Never registered: the upload broke off between the disk and the catalog. Every root of a vault that was collected
-        // found all that it needs in registered packs. A pack of a vault that this catalog does not know is another cluster's.
+        // The pack was never registered: its upload was interrupted between the store and the catalog. Every root of a
+        // collected vault has all its data in registered packs, so the pack is unused. A pack of an unknown vault
+        // belongs to another cluster.
         let Ok(header) = self.store.get_range(&ObjectName::pack(&id), 0, HEADER_LEN).await else {
             return Ok(false);
         };
         match pack_vault(&header) {
-            Ok(vault) => Ok(!left_alone.contains(&vault) && view.vault(vault)?.is_some()),
+            Ok(vault) => Ok(!damaged_vaults.contains(&vault) && view.vault(vault)?.is_some()),
             Err(_) => Ok(false),
         }
     }

@@ -1,4 +1,5 @@
-//! Pages of journals of which no file is left: they are forgotten, and with them goes what they alone hold.
+//! Removes journal pages whose files have all been pruned from the catalog, so that the data only they reference can be
+//! collected.
 
 use super::{BATCH, Gc};
 use crate::{
@@ -9,11 +10,11 @@ use holdfast_core::{SnapshotId, SourceRef, limits};
 use holdfast_postgres::Generation;
 use std::collections::{HashMap, HashSet};
 
-/// Whoever appended a page may still ask what became of it.
+/// Newer pages are kept, because the agent that appended one may still ask for the outcome.
 const RECENT_MS: u64 = 24 * 3600 * 1000;
 
 impl Gc {
-    /// Forgets such pages of sources whose WAL goes by a policy.
+    /// Forgets the pages without files, for sources whose journals are subject to retention.
     pub(super) async fn forget_pages(&self, fence: u64, view: &CatalogView) -> Result<()> {
         let mut kept: HashMap<SourceRef, HashSet<SnapshotId>> = HashMap::new();
         let mut after = None;
@@ -24,7 +25,7 @@ impl Gc {
                 let mut journal = source.journal.iter();
                 let has_expired =
                     journal.any(|journal| !journal.pruned.is_empty() || journal.expired.is_some());
-                // Streamed WAL loses its range entries to finished segments, which leaves no record.
+                // Finished segments replace the range entries of streamed WAL without leaving a record of pruning.
                 if !current.is_first() || has_expired || source.streaming().is_some() {
                     let mut pages = pages_with_files(view, &source.source, current)?;
                     for closed in view.closed_journals(&source.source)? {
@@ -48,14 +49,14 @@ impl Gc {
         let (now, mut empty) = (self.catalog.now(), Vec::new());
         loop {
             let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
-            let is_empty = pages.items.iter().filter(|page| {
+            let unused = pages.items.iter().filter(|page| {
                 let is_old = now.saturating_sub(page.at) > RECENT_MS;
                 is_old
                     && kept
                         .get(&page.source)
                         .is_some_and(|kept| !kept.contains(&page.id))
             });
-            empty.extend(is_empty.map(|page| page.id));
+            empty.extend(unused.map(|page| page.id));
             after = pages.next;
             if after.is_none() {
                 break;
@@ -70,7 +71,7 @@ impl Gc {
     }
 }
 
-/// Pages that hold a file which the source's journal has.
+/// The pages that hold a file which is still in the source's journal.
 fn pages_with_files(
     view: &CatalogView,
     source: &SourceRef,

@@ -1,4 +1,5 @@
-//! The plan: which packs go, which are copied, which stay. A value that can be printed before anything happens.
+//! Plans a garbage collection: which packs to delete, rewrite or keep. The plan is a value that can be printed before
+//! anything changes.
 
 use super::{
     Gc,
@@ -21,50 +22,50 @@ use std::{
 };
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// A pack of which less than this part is live is copied.
+/// A pack is rewritten if less than this percentage of it is live.
 const REWRITE_BELOW_PERCENT: u64 = 50;
-/// Shorter packs are joined where there are many.
+/// Packs below this size are merged, once a size class has the minimum number of them.
 const SMALL_BELOW: u64 = limits::PACK_TARGET as u64 / 4;
 const MANY_SMALL: usize = 64;
 
-/// A pack of the plan.
+/// One pack in a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PackPlan {
-    /// The pack.
+    /// The pack's ID.
     pub id: PackId,
     /// Its length in bytes.
     pub len: u64,
     /// Bytes of its live blobs.
     pub live: u64,
-    /// Bytes of all its blobs. Of small packs the frame is the larger part: it must not count as dead, or they
-    /// would be copied again and again.
+    /// Bytes of all its blobs. Framing makes up most of a small pack and must not count as dead, or the pack would be
+    /// rewritten in every run.
     pub blobs: u64,
     /// Its number within the vault, in the order of registration.
     pub(super) number: u32,
 }
 
-/// What to do with one vault.
+/// The garbage collection plan for one vault.
 #[derive(Default, Clone)]
 pub struct Plan {
-    /// The vault, as text.
+    /// The vault's ID.
     pub vault: Option<VaultId>,
-    /// Packs without anything live.
+    /// Packs without live blobs.
     pub delete: Vec<PackPlan>,
-    /// Packs with little that is live, and many small ones.
+    /// Packs to rewrite: sparse packs, and small packs to merge.
     pub rewrite: Vec<PackPlan>,
-    /// Number of packs that stay.
+    /// Number of packs that are kept.
     pub kept: u64,
-    /// Of these, packs of interrupted runs that wait for the next one.
+    /// Of the kept packs, those that an interrupted backup left for the next one to reuse.
     pub waiting: u64,
-    /// Blobs that something reaches.
+    /// Reachable blobs.
     pub chunks_live: u64,
-    /// Blobs that nothing reaches.
+    /// Unreachable blobs.
     pub chunks_dead: u64,
     pub(super) copies: Arc<Copies>,
 }
 
 impl Plan {
-    /// Bytes of packs that go, less what is copied.
+    /// Bytes of the removed packs, minus the bytes that are copied.
     #[must_use]
     pub fn bytes_to_free(&self) -> u64 {
         let sum = |packs: &[PackPlan]| packs.iter().map(|pack| pack.len - pack.live).sum::<u64>();
@@ -98,23 +99,23 @@ impl fmt::Debug for Plan {
 }
 
 impl Gc {
-    /// Judges every pack of a vault by what is live.
+    /// Classifies every pack of a vault by its live blobs.
     pub(super) async fn plan(
         &self,
         view: &CatalogView,
         vault: VaultId,
         live: &Live,
         (as_of, now): (u64, UnixMillis),
-        needs_room: bool,
+        needs_space: bool,
     ) -> Result<Plan> {
         let mut plan = Plan {
             vault: Some(vault),
             ..Plan::default()
         };
-        let mut copies = Copies::default();
+        let mut duplicates = Copies::default();
         let mut packs: Vec<PackPlan> = Vec::new();
-        let mut waiting = Waiting::new(view, now, needs_room);
-        let mut read_whole = HashSet::new();
+        let mut grace = Waiting::new(view, now, needs_space);
+        let mut verified = HashSet::new();
         let protected_until = match &live.unreadable {
             Some(unreadable) => Some(self.protected_until(view, vault, unreadable).await?),
             None => None,
@@ -135,7 +136,7 @@ impl Gc {
                 }
                 let number =
                     u32::try_from(packs.len()).map_err(|_| Error::Internal("too many packs".into()))?;
-                let mut judged = PackPlan {
+                let mut pack_plan = PackPlan {
                     id: pack.id,
                     len: pack.len,
                     live: 0,
@@ -143,14 +144,15 @@ impl Gc {
                     number,
                 };
                 if live.is_damaged(pack.id) {
-                    // Nothing is copied out of it, and none of its blobs counts for an equal one elsewhere: it goes or stays.
-                    let stays = !self.is_replaced(view, pack, live, &mut read_whole).await?;
-                    (judged.live, judged.blobs) = (u64::from(stays), u64::from(stays));
+                    // A damaged pack is either deleted or kept whole. Nothing is copied from it, and its blobs never
+                    // replace duplicates elsewhere.
+                    let is_kept = !self.is_replaced(view, pack, live, &mut verified).await?;
+                    (pack_plan.live, pack_plan.blobs) = (u64::from(is_kept), u64::from(is_kept));
                 } else {
-                    self.judge(pack, live, &mut judged, &mut packs, &mut copies, &mut plan)
+                    self.judge(pack, live, &mut pack_plan, &mut packs, &mut duplicates, &mut plan)
                         .await?;
                 }
-                packs.push(judged);
+                packs.push(pack_plan);
             }
             after = page.next;
             if after.is_none() {
@@ -158,39 +160,42 @@ impl Gc {
             }
         }
         let mut small = Small::default();
-        for judged in packs {
-            let is_dead = judged.live == 0;
-            let is_sparse = judged.live * 100 < judged.blobs * REWRITE_BELOW_PERCENT;
-            if (is_dead || is_sparse) && waiting.covers(judged.id)? {
+        for pack_plan in packs {
+            let is_dead = pack_plan.live == 0;
+            let is_sparse = pack_plan.live * 100 < pack_plan.blobs * REWRITE_BELOW_PERCENT;
+            if (is_dead || is_sparse) && grace.covers(pack_plan.id)? {
                 plan.waiting += 1;
                 plan.kept += 1;
             } else if is_dead {
-                plan.delete.push(judged);
+                plan.delete.push(pack_plan);
             } else if is_sparse {
-                plan.rewrite.push(judged);
+                plan.rewrite.push(pack_plan);
             } else {
                 plan.kept += 1;
-                if judged.len < SMALL_BELOW && !live.is_damaged(judged.id) && !waiting.covers(judged.id)? {
-                    small.add(judged);
+                if pack_plan.len < SMALL_BELOW
+                    && !live.is_damaged(pack_plan.id)
+                    && !grace.covers(pack_plan.id)?
+                {
+                    small.add(pack_plan);
                 }
             }
         }
-        for many in small.many() {
-            plan.kept -= many.len() as u64;
-            plan.rewrite.extend(many);
+        for group in small.many() {
+            plan.kept -= group.len() as u64;
+            plan.rewrite.extend(group);
         }
-        plan.copies = Arc::new(copies);
+        plan.copies = Arc::new(duplicates);
         Ok(plan)
     }
 
-    /// Whether a damaged pack is of no more use: all that is live in it lies in packs that were read now and are whole, which are
-    /// added to `read_whole`. Neither is one that turns out to be whole again.
+    /// Whether a damaged pack can be deleted: all its live blobs are in other packs that verify as intact now. Those
+    /// packs are added to `verified`. Returns `false` if the pack itself turns out to be intact again.
     async fn is_replaced(
         &self,
         view: &CatalogView,
         pack: &Pack,
         live: &Live,
-        read_whole: &mut HashSet<PackId>,
+        verified: &mut HashSet<PackId>,
     ) -> Result<bool> {
         let Some(others) = live.instead_of(pack.id) else {
             return Ok(false);
@@ -201,24 +206,26 @@ impl Gc {
             index: Arc::clone(&self.index),
         };
         for id in others {
-            if read_whole.contains(id) {
+            if verified.contains(id) {
                 continue;
             }
             match view.pack(*id)? {
-                Some(other) if !verify.examine(&other).await? => read_whole.insert(*id),
+                Some(other) if !verify.examine(&other).await? => verified.insert(*id),
                 _ => return Ok(false),
             };
         }
         verify.examine(pack).await
     }
 
+    /// Counts the live and dead blobs of a pack into `pack_plan` and `plan`, and resolves duplicates against `earlier`
+    /// packs.
     async fn judge(
         &self,
         pack: &Pack,
         live: &Live,
-        judged: &mut PackPlan,
+        pack_plan: &mut PackPlan,
         earlier: &mut [PackPlan],
-        copies: &mut Copies,
+        duplicates: &mut Copies,
         plan: &mut Plan,
     ) -> Result<()> {
         let id = pack.id;
@@ -231,22 +238,23 @@ impl Gc {
         }
         let directory = sync::read_directory(&*self.store, pack.id, pack.vault, pack.len).await?;
         for entry in directory.entries {
-            judged.blobs += u64::from(entry.len);
+            pack_plan.blobs += u64::from(entry.len);
             if !live.has(&entry.id) {
                 plan.chunks_dead += 1;
                 continue;
             }
             plan.chunks_live += 1;
-            judged.live += u64::from(entry.len);
-            // Only a collection's own copy replaces an earlier one; `gc/unreadable.rs` relies on that.
+            pack_plan.live += u64::from(entry.len);
+            // Only a pack written by a collection replaces an earlier copy of a blob; `gc/unreadable.rs` relies on
+            // that.
             if !live.is_repeated(&entry.id)
-                || (pack.session.is_some() && !copies.is_kept(&entry.id, entry.check, judged.number))
+                || (pack.session.is_some() && !duplicates.is_kept(&entry.id, entry.check, pack_plan.number))
             {
                 continue;
             }
-            // The older of two equal blobs does not count any more.
-            match copies.claim(&entry.id, entry.check, judged.number) {
-                Some(before) if before == judged.number => judged.live -= u64::from(entry.len),
+            // The older of two identical blobs counts as dead.
+            match duplicates.claim(&entry.id, entry.check, pack_plan.number) {
+                Some(before) if before == pack_plan.number => pack_plan.live -= u64::from(entry.len),
                 Some(before) => {
                     if let Some(before) = earlier.get_mut(before as usize) {
                         before.live -= u64::from(entry.len);
@@ -261,14 +269,14 @@ impl Gc {
     }
 }
 
-/// Small packs that stay, by length: each frequent run leaves some, of which a few blobs live for years. Where there are many of about the
-/// same length they become one, so that a byte is copied a few times at most.
+/// Small live packs, by size class. Frequent backups each leave some, in which a few blobs stay live for years. Only
+/// packs of similar size are merged, so that each byte is copied at most a few times.
 #[derive(Default)]
 struct Small(BTreeMap<u32, Vec<PackPlan>>);
 
 impl Small {
     fn add(&mut self, pack: PackPlan) {
-        // Each class is four times as long as the one before.
+        // Each class is four times the size of the previous one.
         self.0.entry(pack.len.max(1).ilog2() / 2).or_default().push(pack);
     }
 
@@ -277,58 +285,62 @@ impl Small {
     }
 }
 
-/// How long a session's unreferenced packs stay.
+/// How long a session's unreferenced packs are kept.
 #[derive(Clone, Copy)]
 enum Wait {
-    /// It is open, or was when the plan was made.
+    /// The session is open, or was when the plan was made.
     Always,
-    /// It appends to a journal, which it may do for months: what is in no page by then never will be.
+    /// A journal session can stay open for months. A pack that no page references within a day never will be
+    /// referenced.
     ForADay,
-    /// It was interrupted: the next run may take them over, if it comes soon after the last one, which ended then.
+    /// The session was interrupted. The next backup may reuse the packs if it starts soon after this time, when the
+    /// last attempt ended.
     ForAWhile(UnixMillis),
-    /// What it needed it has, or a later run has.
+    /// The session, or a later backup, has committed everything it needed.
     Not,
 }
 
-/// Packs of interrupted runs wait for the next run: until the source has a newer snapshot, but not for ever.
+/// Decides whether the packs of interrupted backups are kept for reuse: until the source has a newer snapshot, up to a
+/// time limit.
 struct Waiting<'a> {
     view: &'a CatalogView,
     now: UnixMillis,
-    /// Whoever wants room cannot wait for what interrupted runs may take over.
+    /// Space is needed urgently, so packs are not kept for reuse.
     needs_room: bool,
     sessions: HashMap<SessionId, Wait>,
 }
 
 impl<'a> Waiting<'a> {
-    fn new(view: &'a CatalogView, now: UnixMillis, needs_room: bool) -> Self {
+    fn new(view: &'a CatalogView, now: UnixMillis, needs_space: bool) -> Self {
         Self {
             view,
             now,
-            needs_room,
+            needs_room: needs_space,
             sessions: HashMap::new(),
         }
     }
 
+    /// Whether the pack is still within its session's grace period.
     fn covers(&mut self, pack: PackId) -> Result<bool> {
         let Some(pack) = self.view.pack(pack)? else {
             return Ok(false);
         };
         let Some(id) = pack.session else { return Ok(false) };
-        let wait = match self.sessions.get(&id) {
-            Some(wait) => *wait,
+        let period = match self.sessions.get(&id) {
+            Some(period) => *period,
             None => {
-                let wait = self.wait(id)?;
-                self.sessions.insert(id, wait);
-                wait
+                let period = self.wait(id)?;
+                self.sessions.insert(id, period);
+                period
             }
         };
-        let kept = u64::try_from(limits::ORPHAN_PACKS_KEPT.as_millis()).unwrap_or(u64::MAX);
-        Ok(match wait {
+        let grace_ms = u64::try_from(limits::ORPHAN_PACKS_KEPT.as_millis()).unwrap_or(u64::MAX);
+        Ok(match period {
             Wait::Always => true,
-            // Agents hold files until they are kept, and send them again.
+            // Agents keep files until they are acknowledged, and upload them again.
             Wait::ForADay => self.now < pack.registered_at.saturating_add(DAY_MS),
             Wait::ForAWhile(since) => {
-                !self.needs_room && self.now < pack.registered_at.max(since).saturating_add(kept)
+                !self.needs_room && self.now < pack.registered_at.max(since).saturating_add(grace_ms)
             }
             Wait::Not => false,
         })
@@ -344,7 +356,7 @@ impl<'a> Waiting<'a> {
             SessionState::Committed => Wait::Not,
             SessionState::Closed | SessionState::Expired => {
                 let source = self.view.source(&session.source)?;
-                // The next run is under way, and builds on them.
+                // The next backup is running, and reuses the packs.
                 if source
                     .as_ref()
                     .is_some_and(|source| source.open_session.is_some())

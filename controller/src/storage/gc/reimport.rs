@@ -1,8 +1,8 @@
-//! What only the store knows, taken back into the catalog: a controller that was restored from yesterday's copy of its state lacks what was
-//! backed up since, and the packs into which a collection moved older content.
+//! Imports snapshots and packs that exist in the store but not in the catalog. A controller restored from an older copy
+//! of its state lacks the later backups, and the packs into which a later collection moved older content.
 //!
-//! **Architecture invariant.** A root comes back only if the agent of its source signed it and all that it reaches is stored.
-//! Nothing is written meanwhile: this runs before the controller serves.
+//! **Architecture invariant.** A root is imported only if an agent of its source signed it and everything it references
+//! is stored. There are no concurrent writes, because this runs before the controller starts serving.
 
 use super::{
     Gc,
@@ -25,23 +25,23 @@ use holdfast_repo::{
 use holdfast_store::{Area, ObjectKind};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-/// Most sources that are named with what stays unknown.
+/// Maximum number of sources listed in `UnknownRoots`.
 const SOURCES_NAMED: usize = 5;
 
-/// Snapshots and pages of journals that the store has and the catalog does not know.
+/// Snapshots and journal pages that are in the store but not in the catalog.
 #[derive(Debug, Clone, Default)]
 pub struct UnknownRoots {
-    /// How many.
+    /// The number of such roots.
     pub count: u64,
-    /// Of which sources, some of them.
+    /// Some of their sources.
     pub sources: Vec<SourceRef>,
-    /// Their vaults, where the catalog does not know those either.
+    /// Their vaults, if the catalog lacks those too.
     pub vaults: BTreeSet<VaultId>,
-    /// The newest one of each vault.
+    /// The newest such root of each vault.
     pub newest: BTreeMap<VaultId, SnapshotId>,
 }
 
-/// A root as it lies in the store.
+/// A root object that was read from a store.
 pub(super) struct Found {
     pub root: RootClear,
     pub hash: [u8; 32],
@@ -49,48 +49,49 @@ pub(super) struct Found {
 }
 
 impl Gc {
-    /// Compares the store with the catalog, and takes back what is whole. What stays unknown is told by `status`.
+    /// Compares the store with the catalog, and imports the complete snapshots. `status` reports the roots that remain
+    /// unknown.
     ///
     /// # Errors
-    /// Those of the catalog, the index and the store as a whole.
+    /// If the catalog, the index or the whole store fails.
     pub async fn take_back(&self) -> Result<()> {
         let view = self.catalog.read().await?;
         let mut has_all_packs = self.mend_packs(&view).await?;
-        // Whoever holds an open session hands the same root in again.
+        // An agent with an open session submits the same root again.
         let unknown = self.roots_to_take_back(&view).await?;
         if unknown.is_empty() {
             return Ok(());
         }
         let mut found = self.read_roots(&view, &unknown).await?;
         found.sort_by(|a, b| (&a.root.source, a.root.sequence).cmp(&(&b.root.source, b.root.sequence)));
-        let mut left = BTreeSet::new();
-        let mut before: Option<Found> = None;
+        let mut unimported = BTreeSet::new();
+        let mut previous: Option<Found> = None;
         for found in found {
-            let parent = before
+            let parent = previous
                 .as_ref()
-                .filter(|before| before.root.source == found.root.source);
+                .filter(|previous| previous.root.source == found.root.source);
             let links = parent.map(|parent| &parent.root.links);
-            let mut is_whole = self.is_whole(&found.root, links).await?;
-            if !is_whole && !has_all_packs {
+            let mut is_complete = self.is_whole(&found.root, links).await?;
+            if !is_complete && !has_all_packs {
                 self.register_found_packs(&view).await?;
                 has_all_packs = true;
-                is_whole = self.is_whole(&found.root, links).await?;
+                is_complete = self.is_whole(&found.root, links).await?;
             }
-            if is_whole && !found.root.is_journal && self.propose(&found).await? {
-                before = Some(found);
+            if is_complete && !found.root.is_journal && self.propose(&found).await? {
+                previous = Some(found);
             } else {
-                left.insert(found.root.source.clone());
+                unimported.insert(found.root.source.clone());
             }
         }
-        self.note_unknown(&view, &unknown, left).await
+        self.note_unknown(&view, &unknown, unimported).await
     }
 
-    /// Remembers for `status` what is still unknown of these roots.
+    /// Records which of these roots are still unknown, for `status`.
     pub(super) async fn note_unknown(
         &self,
         view: &CatalogView,
         unknown: &[RootId],
-        left: BTreeSet<SourceRef>,
+        unimported: BTreeSet<SourceRef>,
     ) -> Result<()> {
         let mut vaults: BTreeSet<VaultId> = unknown.iter().map(|root| root.0).collect();
         for known in view.vaults()? {
@@ -107,46 +108,48 @@ impl Gc {
             newest,
             count,
             vaults,
-            sources: left.into_iter().take(SOURCES_NAMED).collect(),
+            sources: unimported.into_iter().take(SOURCES_NAMED).collect(),
         };
         Ok(())
     }
 
-    /// Snapshots and pages that the store had and the catalog did not know, when that was looked at last.
+    /// The snapshots and pages that were in the store but not in the catalog at the last check.
     #[must_use]
     pub fn unknown(&self) -> UnknownRoots {
         self.unknown.lock().clone()
     }
 
-    /// Where registered packs are gone from the store, a later collection than the catalog knows has moved their content: notes them as
-    /// damaged, and registers what the store has instead. Says whether it did.
+    /// Handles registered packs that are missing from the store because a collection unknown to this catalog moved
+    /// their content. Records them as damaged, and registers the store's unknown packs. Returns whether any were
+    /// missing.
     pub(super) async fn mend_packs(&self, view: &CatalogView) -> Result<bool> {
-        let there = self.packs_there().await?;
-        let mut gone = Vec::new();
+        let present = self.packs_there().await?;
+        let mut missing = Vec::new();
         let mut after = None;
         loop {
             let page = view.packs(after.as_deref(), limits::LIST_PAGE)?;
-            gone.extend(
+            missing.extend(
                 page.items
                     .iter()
                     .map(|pack| pack.id)
-                    .filter(|id| !there.contains(&half(id))),
+                    .filter(|id| !present.contains(&half(id))),
             );
             after = page.next;
             if after.is_none() {
                 break;
             }
         }
-        let noted: HashSet<PackId> = view.damaged_packs(None)?.iter().map(|damage| damage.id).collect();
-        gone.retain(|pack| !noted.contains(pack));
-        if gone.is_empty() {
+        let known_damaged: HashSet<PackId> =
+            view.damaged_packs(None)?.iter().map(|damage| damage.id).collect();
+        missing.retain(|pack| !known_damaged.contains(pack));
+        if missing.is_empty() {
             return Ok(false);
         }
         tracing::warn!(
-            count = gone.len(),
+            count = missing.len(),
             "registered packs are missing from the store; searching for replacements"
         );
-        for damaged in gone.chunks(super::BATCH) {
+        for damaged in missing.chunks(super::BATCH) {
             let command = Command::RegisterPacks {
                 packs: Vec::new(),
                 damaged: damaged.to_vec(),
@@ -159,28 +162,30 @@ impl Gc {
     }
 
     async fn packs_there(&self) -> Result<HashSet<[u8; 16]>> {
-        let mut there = HashSet::new();
+        let mut present = HashSet::new();
         let mut after = None;
         loop {
             let page = self
                 .store
                 .list(Area::Packs, after.as_ref(), limits::LIST_PAGE)
                 .await?;
-            let Some(last) = page.last() else { return Ok(there) };
+            let Some(last) = page.last() else {
+                return Ok(present);
+            };
             after = Some(last.name.clone());
             for listed in page {
                 if let Some(ObjectKind::Pack(id)) = listed.name.kind() {
-                    there.insert(half(&id));
+                    present.insert(half(&id));
                 }
             }
         }
     }
 
-    /// Those that agents of this catalog signed.
+    /// Reads these roots, and returns those that an agent in this catalog signed.
     async fn read_roots(&self, view: &CatalogView, roots: &[RootId]) -> Result<Vec<Found>> {
         let mut found = Vec::new();
         for id in roots {
-            // Those wait for a takeover.
+            // Roots of unknown vaults need a takeover.
             if view.vault(id.0)?.is_none() {
                 continue;
             }
@@ -210,6 +215,7 @@ impl Gc {
         Ok(found)
     }
 
+    /// Whether every chunk below `root` is stored. Subtrees shared with `parent` are assumed to be.
     pub(super) async fn is_whole(&self, root: &RootClear, parent: Option<&Links>) -> Result<bool> {
         let reader = LinkReader {
             store: self.store.clone(),
@@ -219,7 +225,8 @@ impl Gc {
         Ok(closure::check(&reader, &root.links, parent).await?.count == 0)
     }
 
-    /// Registers the packs of known vaults that only the store knows; garbage among them goes with the next collection.
+    /// Registers the store's unregistered packs that belong to known vaults. The next collection removes any garbage
+    /// among them.
     pub(super) async fn register_found_packs(&self, view: &CatalogView) -> Result<()> {
         let mut found = Vec::new();
         let mut after = None;
@@ -244,7 +251,7 @@ impl Gc {
                 let Some(len) = self.store.head(&listed.name).await? else {
                     continue;
                 };
-                // One that does not read as a pack of that vault would only be found damaged.
+                // Skip a pack whose directory is unreadable, because it would only be reported as damaged.
                 if view.vault(vault)?.is_some()
                     && sync::read_directory(&*self.store, pack, vault, len).await.is_ok()
                 {
@@ -274,7 +281,7 @@ impl Gc {
         Ok(())
     }
 
-    /// The record of a snapshot of which only the root is known.
+    /// Builds a snapshot record from its root alone.
     pub(super) fn record_of(&self, found: &Found) -> Result<Snapshot> {
         let Found { root, hash, len } = found;
         Ok(Snapshot {
@@ -287,7 +294,7 @@ impl Gc {
             prev_root_hash: (root.previous != [0; 32]).then_some(root.previous),
             started_at: root.started_at,
             finished_at: root.finished_at,
-            // Only its agent knew.
+            // Only the agent knew the statistics.
             stats: RunStats::default(),
             partial: root.partial,
             state: SnapshotState::Visible,
@@ -296,7 +303,8 @@ impl Gc {
             hold: String::new(),
             hold_until: 0,
             held_at: None,
-            // Who asked for it, and whether it was held, only the newer catalog knew: no rule deletes it.
+            // Only the newer catalog knew who requested the snapshot and whether it was held, so no retention rule
+            // deletes it.
             is_brought_back: true,
             policy: None,
             is_on_change: false,
@@ -315,7 +323,7 @@ impl Gc {
         })
     }
 
-    /// Says whether the catalog took it.
+    /// Proposes the import of a snapshot. Returns whether the catalog accepted it.
     async fn propose(&self, found: &Found) -> Result<bool> {
         let (root, snapshot) = (&found.root, self.record_of(found)?);
         let command = Command::TakeBackSnapshot {
@@ -336,29 +344,29 @@ impl Gc {
     }
 }
 
-/// Half of an id: enough to tell whether a pack is there, in half the memory.
+/// The first half of a pack ID, which is enough to test for presence and halves the memory.
 fn half(id: &PackId) -> [u8; 16] {
     let mut half = [0; 16];
     half.copy_from_slice(&id.0[..16]);
     half
 }
 
-/// Whether an agent that serves the source, as the catalog knows it, has signed a root.
+/// Whether the root was signed by an agent that serves its source according to the catalog.
 fn is_signed_here(view: &CatalogView, root: &RootClear) -> Result<bool> {
     let Some(source) = view.source(&root.source)? else {
         return Ok(false);
     };
-    let mut serving = HashSet::new();
+    let mut signing_keys = HashSet::new();
     for agent in source.agents() {
         let known = match view.agent(agent)? {
             Some(known) => Some(known),
             None => view.deleted_agent(agent)?,
         };
-        serving.extend(
+        signing_keys.extend(
             known
                 .filter(|known| known.vault == root.vault)
                 .map(|known| known.signing_key),
         );
     }
-    Ok(serving.contains(&root.signer[..]))
+    Ok(signing_keys.contains(&root.signer[..]))
 }

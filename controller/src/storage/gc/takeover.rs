@@ -1,8 +1,9 @@
-//! Taking over the backups that an earlier controller left in the store.
+//! Takeover: imports the backups that an earlier controller left in the store.
 //!
-//! **Architecture invariants.** A root comes in only if the holder of the old recovery kit found it genuine and all that it reaches
-//! is stored. Which vault a host belongs to follows from such roots, never from the copy of the old catalog, which nobody signed.
-//! No session is open meanwhile, nothing is deleted, and a takeover that broke off is simply repeated.
+//! **Architecture invariants.** A root is imported only if the holder of the old recovery kit has verified it and
+//! everything it references is stored. A host's vault is derived from such roots, never from the old catalog backup,
+//! which is unsigned. No session is open during a takeover and nothing is deleted, so an interrupted takeover can
+//! simply be repeated.
 
 mod groups;
 
@@ -28,58 +29,58 @@ use std::{
     sync::Arc,
 };
 
-/// What helps where a store holds vaults that the catalog does not know.
+/// The remedy for a store that holds vaults which the catalog does not know.
 pub const TAKEOVER: &str =
     "import them with the old recovery kit: `holdfastctl takeover --from STORE --kit OLD_KIT`";
-/// Most reasons that an answer names.
+/// Maximum number of reasons listed in the response.
 const REASONS_MAX: usize = 20;
 
-/// What the holder of the old recovery kit found.
+/// The input of a takeover, as found and verified by the holder of the old recovery kit.
 #[derive(Default)]
 pub struct Takeover {
-    /// The newest copy of the old catalog; empty without one.
+    /// The newest backup of the old catalog; empty if there is none.
     pub copy: CatalogCopy,
-    /// The vaults.
+    /// The old vaults.
     pub vaults: Vec<OldVault>,
-    /// Their snapshots and pages.
+    /// The snapshots and journal pages of those vaults.
     pub roots: Vec<GenuineRoot>,
-    /// The secondary store in which they were found; none for the primary store.
+    /// The secondary store in which they were found; `None` for the primary store.
     pub from: Option<Arc<dyn Store>>,
 }
 
 /// A vault of the earlier controller.
 pub struct OldVault {
-    /// The vault.
+    /// The vault's ID.
     pub id: VaultId,
-    /// Its name.
+    /// The vault's name.
     pub name: Name,
-    /// The old ones, then one for this cluster.
+    /// The old key objects, followed by one for this cluster.
     pub key_objects: Vec<Vec<u8>>,
 }
 
-/// A root that was opened with its vault's keys.
+/// A root that was verified by decrypting it with its vault's keys.
 pub struct GenuineRoot {
-    /// Its vault.
+    /// The root's vault.
     pub vault: VaultId,
-    /// The snapshot or page.
+    /// The ID of the snapshot or page.
     pub id: SnapshotId,
-    /// Of the root object.
+    /// The hash of the root object.
     pub hash: [u8; 32],
     /// Whether its source is a PostgreSQL cluster.
     pub is_postgres: bool,
     /// The recorded source kind; `None` for files and PostgreSQL.
     pub kind: Option<Name>,
-    /// Of a snapshot's trees.
+    /// For a snapshot, the paths of its trees.
     pub paths: Vec<String>,
-    /// Of a page.
+    /// For a journal page, its files.
     pub files: Vec<NewFile>,
 }
 
 impl Gc {
-    /// Runs to the end, in a task of its own, and keeps sessions out as a collection does.
+    /// Runs a takeover to completion in its own task. Sessions are blocked, as in an exclusive collection.
     ///
     /// # Errors
-    /// `Conflict` while backups or a collection run; those of the catalog, the index and the store as a whole.
+    /// `Conflict` while backups or a collection are running. Also if the catalog, the index or the whole store fails.
     pub async fn take_over(&self, actor: Actor, takeover: Takeover) -> Result<TakeOverResponse> {
         let this = self.clone();
         let task = tokio::spawn(async move {
@@ -115,14 +116,15 @@ impl Gc {
     }
 }
 
-/// The roots of one source: snapshots, then pages, each in their order.
+/// The roots of one source: snapshots, then pages, each in sequence order.
 type History<'t> = Vec<(Found, &'t GenuineRoot)>;
 
+/// The state of one takeover in progress.
 struct Run<'t> {
     gc: &'t Gc,
     actor: Actor,
     takeover: &'t Takeover,
-    /// As the old catalog knew them.
+    /// The snapshot records of the old catalog.
     snapshots: HashMap<SnapshotId, &'t Snapshot>,
     report: TakeOverResponse,
 }
@@ -135,8 +137,8 @@ impl<'t> Run<'t> {
             self.report.known_snapshots += u64::from(view.snapshot(root.id)?.is_some());
             self.report.known_pages += u64::from(view.journal_page(root.id)?.is_some());
         }
-        let later = self.reserve_sequence_numbers().await?;
-        let wanted: Vec<&Found> = later.values().flatten().map(|(found, _)| found).collect();
+        let importable = self.reserve_sequence_numbers().await?;
+        let wanted: Vec<&Found> = importable.values().flatten().map(|(found, _)| found).collect();
         let copied = match &takeover.from {
             Some(from) => gc.import(&**from, &wanted).await?,
             None => HashSet::new(),
@@ -152,7 +154,7 @@ impl<'t> Run<'t> {
                 .await?;
             }
         }
-        // The new kit opens the vaults before anything is added to them.
+        // Make the vaults readable with the new kit before anything is added to them.
         repair_keys(&view, &*gc.store).await?;
         gc.register_found_packs(&view).await?;
         gc.merge_former_member(&takeover.copy.snapshots, &mut self.report)
@@ -207,29 +209,30 @@ impl<'t> Run<'t> {
         self.groups().await?;
         self.report.weaker_policies = gc.weaker_policies(&takeover.copy)?;
         gc.remove_refused(&wanted, &copied).await?;
-        // After the roots: a snapshot with a damaged pack would be refused, although most of it can be restored.
+        // Check after importing the roots. Otherwise a snapshot with a damaged pack would be refused, although most of
+        // it can be restored.
         self.examine_suspect_packs().await?;
         let unknown = gc.roots_to_take_back(&view).await?;
         gc.note_unknown(&view, &unknown, BTreeSet::new()).await?;
         Ok(self.report)
     }
 
-    /// Returns the roots to import from a secondary store. Their numbers are reserved before the slow copy: if it is interrupted,
-    /// backups resume and would take them.
+    /// Returns the roots to import from a secondary store. Their sequence numbers are reserved before the slow copy: if
+    /// it is interrupted, backups resume and would reuse them.
     async fn reserve_sequence_numbers(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {
         let (gc, takeover) = (self.gc, self.takeover);
-        let mut later: BTreeMap<_, History<'t>> = BTreeMap::new();
+        let mut importable: BTreeMap<_, History<'t>> = BTreeMap::new();
         let Some(from) = &takeover.from else {
-            return Ok(later);
+            return Ok(importable);
         };
         for (found, genuine) in gc.find_importable(&**from, &takeover.roots).await? {
-            later
+            importable
                 .entry(found.root.source.clone())
                 .or_default()
                 .push((found, genuine));
         }
         let view = gc.catalog.view();
-        for (source, history) in &mut later {
+        for (source, history) in &mut importable {
             history.sort_by_key(|(found, _)| (found.root.is_journal, found.root.sequence));
             if let Some(vault) = history.last().map(|(found, _)| found.root.vault)
                 && view.source(source)?.is_some()
@@ -238,10 +241,10 @@ impl<'t> Run<'t> {
                 self.source(source, vault, history).await?;
             }
         }
-        Ok(later)
+        Ok(importable)
     }
 
-    /// Imports the recovery plans whose names are free.
+    /// Imports the recovery plans whose names are not in use.
     async fn recovery_plans(&mut self) -> Result<()> {
         let (view, takeover) = (self.gc.catalog.view(), self.takeover);
         for record in &takeover.copy.recovery_plans {
@@ -258,7 +261,7 @@ impl<'t> Run<'t> {
         Ok(())
     }
 
-    /// Records the damage that the old catalog knew, and that `recover --rebuild` found while it filled the store.
+    /// Records the damage that the old catalog listed, and that `recover --rebuild` found while it filled the store.
     async fn examine_suspect_packs(&mut self) -> Result<()> {
         let gc = self.gc;
         let mut suspects: BTreeSet<_> = self.takeover.copy.damaged_packs.iter().copied().collect();
@@ -286,6 +289,7 @@ impl<'t> Run<'t> {
         Ok(())
     }
 
+    /// Reads the verified roots from the primary store, and groups them by source.
     async fn histories(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {
         let mut histories: BTreeMap<_, History<'t>> = BTreeMap::new();
         let view = self.gc.catalog.view();
@@ -322,16 +326,16 @@ impl<'t> Run<'t> {
         Ok(histories)
     }
 
-    /// Makes a source and its host known; says whether they are.
+    /// Adds a source and its agent to the catalog. Returns whether the catalog accepted them.
     async fn source(&mut self, name: &SourceRef, vault: VaultId, history: &History<'_>) -> Result<bool> {
         let (copy, view, now) = (&self.takeover.copy, self.gc.catalog.view(), self.gc.catalog.now());
         let copied = copy.sources.iter().find(|source| source.source == *name);
         let mut source = copied.cloned().unwrap_or_else(|| bare_source(name, history, now));
-        // The copy is unsigned, so only genuine roots advance a known source.
+        // The catalog backup is unsigned, so only verified roots advance the sequence of a known source.
         if view.source(name)?.is_some() {
             source.next_sequence = 0;
         }
-        // Also the numbers of snapshots that stay out are not given out again.
+        // Never reuse a sequence number, even that of a snapshot which is not imported.
         let snapshots = history.iter().filter(|(found, _)| !found.root.is_journal);
         source.next_sequence = snapshots
             .map(|(found, _)| found.root.sequence.saturating_add(1))
@@ -373,7 +377,7 @@ impl<'t> Run<'t> {
         let (had_agent, had_source) = (view.agent(&name.agent)?.is_some(), view.source(name)?.is_some());
         let findings = copy.findings.iter().find(|(source, _)| source == name);
         let findings = findings.map(|(_, findings)| findings.clone()).unwrap_or_default();
-        let is_taken = self
+        let is_accepted = self
             .propose(Command::TakeOverSource {
                 agent: Box::new(agent),
                 is_retired,
@@ -385,10 +389,10 @@ impl<'t> Run<'t> {
         if !had_agent && view.agent(&name.agent)?.is_some() {
             self.report.agents.push(name.agent.to_string());
         }
-        if is_taken && !had_source && copied.is_none() {
+        if is_accepted && !had_source && copied.is_none() {
             self.report.bare_sources.push(name.to_string());
         }
-        Ok(is_taken)
+        Ok(is_accepted)
     }
 
     async fn roots(&mut self, history: &History<'_>) -> Result<()> {
@@ -437,7 +441,8 @@ impl<'t> Run<'t> {
         Ok(())
     }
 
-    /// What the root says, with what only the old catalog knew. That one counted time by another clock: periods begin anew.
+    /// Builds a snapshot record from its root and the old catalog's record. The old catalog's counted time came from
+    /// another clock, so hold and undo periods restart.
     fn record(&self, found: &Found) -> Result<Snapshot> {
         let bare = self.gc.record_of(found)?;
         let is_same = |old: &&&Snapshot| {
@@ -473,7 +478,7 @@ impl<'t> Run<'t> {
         self.propose_as(self.actor.clone(), command).await
     }
 
-    /// Says whether the catalog took it; a refusal goes into the report.
+    /// Proposes a command, and returns whether the catalog accepted it. A refusal is added to the report.
     async fn propose_as(&mut self, actor: Actor, command: Command) -> Result<bool> {
         match self.gc.catalog.propose(actor, None, command).await {
             Err(Error::Refused(refusal)) => {
@@ -492,7 +497,7 @@ impl<'t> Run<'t> {
     }
 }
 
-/// A source of which only roots are left.
+/// Reconstructs a source from its roots alone.
 fn bare_source(name: &SourceRef, history: &History<'_>, now: u64) -> Source {
     let mut source = Source::new(name.clone(), now);
     match history.last() {

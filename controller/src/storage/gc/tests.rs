@@ -1,4 +1,4 @@
-//! Tests of garbage collection: what goes, what stays, and what a failure or a crash at any step leaves.
+//! Tests of garbage collection: what is deleted, what is retained, and the state after a failure or crash at any step.
 
 mod concurrent;
 mod small_packs;
@@ -60,8 +60,8 @@ async fn files(world: &World, area: Area) -> usize {
     world.store.list(area, None, 1000).await.unwrap().len()
 }
 
-/// Packs: dead alone, sparse (a large dead and a small live file), kept; a snapshot over the live rest,
-/// and one, deleted, over all.
+/// A fixture with three packs: entirely dead, sparse (one large dead file and one small live file), and kept. One
+/// snapshot references the live blobs; a deleted snapshot references the dead ones.
 struct Garbage {
     world: World,
     dead: PackId,
@@ -73,7 +73,7 @@ struct Garbage {
 async fn garbage() -> Garbage {
     let world = World::new().await;
     let mut packer = Packer::new(VAULT);
-    let gone = packer.data("dead", 5_000);
+    let dead_file = packer.data("dead", 5_000);
     let dead = packer.finish();
     let mut packer = Packer::new(VAULT);
     let large = packer.data("large", 50_000);
@@ -81,12 +81,12 @@ async fn garbage() -> Garbage {
     let inner = packer.node(&[small]);
     let sparse = packer.finish();
     let mut packer = Packer::new(VAULT);
-    let first = packer.node(&[gone, large, inner]);
+    let first = packer.node(&[dead_file, large, inner]);
     let kept = packer.data("kept", 9_000);
     let second = packer.node(&[inner, kept]);
-    let keeps = packer.finish();
-    let ids = (dead.0, sparse.0, keeps.0);
-    let old = world.back_up(&[dead, sparse, keeps], &[first.id]).await;
+    let kept_pack = packer.finish();
+    let ids = (dead.0, sparse.0, kept_pack.0);
+    let old = world.back_up(&[dead, sparse, kept_pack], &[first.id]).await;
     world.back_up(&[], &[second.id]).await;
     world.delete(old, 1_000_000).await;
     Garbage {
@@ -169,7 +169,7 @@ async fn dead_packs_go_sparse_ones_are_copied_live_ones_stay() {
         ),
         (3, 0, 0, 0)
     );
-    // The deleted pack's id is never accepted again; its content under a new one is.
+    // A deleted pack's ID is never accepted again, but its content is accepted under a new ID.
     let (_, session) = world.open("web1").await;
     let mut packer = Packer::new(VAULT);
     packer.data("dead", 5_000);
@@ -186,7 +186,7 @@ async fn a_deleted_snapshot_stays_whole_for_its_undo_period() {
         (0, 3, 0)
     );
     world.clock.advance(Duration::from_secs(1_001));
-    // Catalog time moves with entries.
+    // Catalog time advances only with log entries.
     let report = gc(&world, keep).await.unwrap();
     assert_eq!((report.snapshots_forgotten, report.packs_deleted), (1, 1));
 }
@@ -195,7 +195,7 @@ async fn a_deleted_snapshot_stays_whole_for_its_undo_period() {
 async fn sessions_that_are_open_go_on_and_none_opens_while_one_collects_alone() {
     let Garbage { world, live, .. } = garbage().await;
     let (_, session) = world.open("web1").await;
-    // Without a day in between: the session's lease would end.
+    // Use options that do not advance the clock by a day, which would expire the session's lease.
     let discard = GcOptions {
         discard_unknown: true,
         ..GcOptions::default()
@@ -210,7 +210,7 @@ async fn sessions_that_are_open_go_on_and_none_opens_while_one_collects_alone() 
         world.try_open("web1").await.unwrap_err().kind(),
         ErrorKind::Unavailable
     );
-    // That run belongs to nobody here: the next one ends it first.
+    // No task in this process owns that run, so the next run ends it first.
     gc(&world, ALL).await.unwrap();
     assert_whole(&world, &live).await;
     assert!(world.catalog.view().gc_run().unwrap().is_none());
@@ -261,17 +261,17 @@ async fn packs_of_an_interrupted_run_wait_for_the_next_one() {
         world.finish(&session).await;
         pack.0
     };
-    let usual = GcOptions::default();
-    for wanted in [usual, ALL] {
+    let defaults = GcOptions::default();
+    for options in [defaults, ALL] {
         let first = interrupt("first").await;
-        let report = gc(&world, usual).await.unwrap();
+        let report = gc(&world, defaults).await.unwrap();
         assert_eq!((report.packs_kept, report.packs_deleted), (1, 0));
         assert_eq!(report.plans[0].waiting + report.plans[1].waiting, 1);
-        // Not for ever, and not where room is needed.
-        if !wanted.ignore_undo {
+        // The packs are deleted after a time limit, or at once if space is needed.
+        if !options.ignore_undo {
             world.clock.advance(limits::ORPHAN_PACKS_KEPT);
         }
-        assert_eq!(gc(&world, wanted).await.unwrap().packs_deleted, 1);
+        assert_eq!(gc(&world, options).await.unwrap().packs_deleted, 1);
         assert!(!world.pack_ids().contains(&first));
     }
 
@@ -290,7 +290,7 @@ async fn packs_of_an_interrupted_run_wait_for_the_next_one() {
 
 #[tokio::test]
 async fn a_failure_of_any_step_loses_nothing_and_the_next_run_does_the_rest() {
-    let mut struck = 0;
+    let mut injected = 0;
     for step in [
         Step::Begin,
         Step::Write,
@@ -305,16 +305,16 @@ async fn a_failure_of_any_step_loses_nothing_and_the_next_run_does_the_rest() {
                 let Garbage { world, live, .. } = garbage().await;
                 world.faults.at(step, nth, fault);
                 let _ = gc(&world, ALL).await;
-                struck += world.faults.struck();
+                injected += world.faults.struck();
                 world.faults.clear();
-                // A failed directory sync needs a restart; anything else may have one.
+                // A failed directory sync requires a restart, and a restart is harmless after other faults.
                 let world = world.restart(|_| {}).await;
                 world.gc.resume().await.unwrap();
                 assert_settles(&world, &live, &format!("{step:?} {nth} {fault:?}")).await;
             }
         }
     }
-    assert!(struck > 20, "only {struck} faults struck");
+    assert!(injected > 20, "only {injected} faults were injected");
 }
 
 #[tokio::test]
@@ -367,7 +367,7 @@ async fn a_crash_between_any_two_steps_is_taken_up_at_the_start() {
     }
 }
 
-/// A run that ends without a word after so many of its steps.
+/// Simulates a run that crashes after `steps` steps.
 async fn crash_after(world: &World, steps: usize) {
     let Reply::Gc { fence } = world.propose(Command::GcBegin).await else {
         panic!("no run")
@@ -411,7 +411,7 @@ async fn crash_after(world: &World, steps: usize) {
             let packs = plan.delete.iter().map(|pack| pack.id).collect();
             world.propose(Command::GcDelete { fence, packs }).await;
         }
-        // In the index no more, still on disk.
+        // Removed from the index, but still on disk.
         3 => {
             let packs: Vec<_> = plan.delete.iter().map(|pack| pack.id).collect();
             world
@@ -422,7 +422,8 @@ async fn crash_after(world: &World, steps: usize) {
                 .await;
             world.index.remove(&packs).unwrap();
         }
-        // A copy on disk that was never registered; one that was registered; both there.
+        // Step 4 leaves a rewritten pack on disk but unregistered. Steps 5 and 6 fail a deletion; step 6 leaves both
+        // the original and its registered replacement.
         4 => {
             world.faults.at(Step::SyncDir, 1, Fault::Fails);
             world
@@ -450,23 +451,24 @@ async fn crash_after(world: &World, steps: usize) {
     world.faults.clear();
 }
 
-async fn assert_settles(world: &World, live: &[Link], what: &str) {
+/// Checks that one more run completes the collection without losing live data.
+async fn assert_settles(world: &World, live: &[Link], case: &str) {
     let (_, session) = world.open("web1").await;
     world.finish(&session).await;
     gc(world, ALL)
         .await
-        .unwrap_or_else(|error| panic!("{what}: {error}"));
+        .unwrap_or_else(|error| panic!("{case}: {error}"));
     assert_whole(world, live).await;
     let report = gc(world, ALL).await.unwrap();
     assert_eq!(
         (report.packs_deleted, report.packs_rewritten),
         (0, 0),
-        "{what}: nothing is left to do"
+        "{case}: nothing is left to do"
     );
     assert_eq!(
         (report.chunks_live, report.chunks_dead),
         (4, 1),
-        "{what}: each live chunk once"
+        "{case}: each live chunk once"
     );
 }
 
@@ -495,10 +497,10 @@ async fn what_the_catalog_never_knew_is_removed_unless_the_store_knows_more() {
         let unknown = ObjectName::root(&VAULT, &newer);
         world.store.put(&unknown, later.into()).await.unwrap();
         assert_eq!(gc(&world, ALL).await.unwrap_err().kind(), ErrorKind::Conflict);
-        for stays in [&unknown, &ObjectName::pack(&upload.0)] {
+        for retained in [&unknown, &ObjectName::pack(&upload.0)] {
             assert!(
-                world.store.head(stays).await.unwrap().is_some(),
-                "{stays}, number {sequence}"
+                world.store.head(retained).await.unwrap().is_some(),
+                "{retained}, number {sequence}"
             );
         }
         world.store.delete(&unknown).await.unwrap();

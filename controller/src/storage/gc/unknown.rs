@@ -1,9 +1,9 @@
-//! Roots in the store that the catalog does not know: which of them nobody needs, and which stay.
+//! Decides which roots that are in the store but not in the catalog can be deleted.
 //!
-//! Such a root is what an interrupted commit or append left, or all that is left of a snapshot or page that a newer catalog
-//! knew: this one may have come back from a copy. Numbers do not tell the two apart, since they are given out again. So a root
-//! goes only by proof: the catalog forgot its snapshot, its agent gave it up, or known pages hold all that it holds. Any other
-//! stays, with everything that it reaches, until an operator decides.
+//! Such a root was either left by an interrupted commit or append, or was committed by a newer catalog before this one
+//! was restored from a copy. Sequence numbers cannot distinguish the two, because they are reused after a rollback. A
+//! root is therefore deleted only with proof: the catalog forgot its snapshot, its agent abandoned it, or known pages
+//! hold all its content. Any other root is retained, with everything it references, until an operator decides.
 
 use super::{Gc, GcOptions};
 use crate::{
@@ -16,7 +16,7 @@ use holdfast_repo::RootClear;
 use holdfast_store::{Area, ObjectKind, ObjectName};
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-/// A root object, by its vault and its snapshot or page.
+/// Identifies a root object by its vault and its snapshot or page ID.
 pub(super) type RootId = (VaultId, SnapshotId);
 
 /// The object's name in the store.
@@ -24,21 +24,21 @@ pub(super) fn name(root: &RootId) -> ObjectName {
     ObjectName::root(&root.0, &root.1)
 }
 
-/// What the store holds and the catalog does not know.
+/// The roots that are in the store but not in the catalog, split by outcome.
 #[derive(Debug, Default)]
 pub(super) struct Unknown {
-    /// Roots that nobody needs.
+    /// Roots to delete.
     pub dead: Vec<RootId>,
-    /// Roots that stay.
+    /// Roots to retain.
     pub kept: Vec<RootId>,
 }
 
-/// What pages of a journal hold, by vault and source.
+/// The chunks that journal pages link to, by vault and source.
 type Held = HashMap<(VaultId, SourceRef), HashSet<ChunkId>>;
 
 impl Gc {
-    /// Sorts the roots that the catalog does not know. An operator who discards them has decided: none stays, unless the
-    /// catalog does not even know its vault.
+    /// Classifies the roots that are not in the catalog. With `discard_unknown`, all are dead, except those of vaults
+    /// that the catalog does not know.
     pub(super) async fn unknown_roots(&self, view: &CatalogView, options: GcOptions) -> Result<Unknown> {
         let discard = options.discard_unknown;
         let mut roots = self.roots_without_record(view).await?;
@@ -47,8 +47,8 @@ impl Gc {
             return Ok(unknown);
         }
         unknown.dead = take_dead(view, &mut roots, false)?;
-        let gone = view.roots_gone()?.into_iter();
-        unknown.dead.extend(gone.filter(|root| roots.remove(root)));
+        let forgotten = view.roots_gone()?.into_iter();
+        unknown.dead.extend(forgotten.filter(|root| roots.remove(root)));
         // Another leader forgot these, and this member had not followed the tombstones yet.
         if view.roster()?.is_some() {
             for root in roots.clone() {
@@ -57,14 +57,14 @@ impl Gc {
                 }
             }
         }
-        // A page that seems to repeat others may be on its way into the catalog.
-        let repeated = if options.beside {
+        // In a concurrent run, an apparently duplicate page may be about to enter the catalog.
+        let duplicates = if options.beside {
             HashSet::new()
         } else {
             self.repeated_pages(view, &roots).await?
         };
         for root in roots {
-            if repeated.contains(&root) || (discard && view.vault(root.0)?.is_some()) {
+            if duplicates.contains(&root) || (discard && view.vault(root.0)?.is_some()) {
                 unknown.dead.push(root);
             } else {
                 unknown.kept.push(root);
@@ -73,22 +73,23 @@ impl Gc {
         Ok(unknown)
     }
 
-    /// Roots that may be snapshots or pages which a newer catalog knew. Only while nothing is served: then a root of an open session is
-    /// one that the session has handed in.
+    /// Returns the roots that a newer catalog may have committed. Call this only while no requests are served: a root
+    /// of an open session has then been submitted by that session.
     pub(super) async fn roots_to_take_back(&self, view: &CatalogView) -> Result<Vec<RootId>> {
         let mut roots = self.roots_without_record(view).await?;
         if !roots.is_empty() {
             take_dead(view, &mut roots, true)?;
-            for gone in view.roots_gone()? {
-                roots.remove(&gone);
+            for forgotten in view.roots_gone()? {
+                roots.remove(&forgotten);
             }
-            let repeated = self.repeated_pages(view, &roots).await?;
-            roots.retain(|root| !repeated.contains(root));
+            let duplicates = self.repeated_pages(view, &roots).await?;
+            roots.retain(|root| !duplicates.contains(root));
         }
         Ok(roots.into_iter().collect())
     }
 
-    /// How many of these still are in the store and not in the catalog: what was being refused when they were listed is gone.
+    /// Counts how many of these roots are still in the store and not in the catalog. Roots that were being rejected
+    /// during the listing are gone by now.
     pub(super) async fn count_unknown(&self, view: &CatalogView, kept: &[RootId]) -> Result<u64> {
         let mut count = 0;
         for root in kept {
@@ -125,50 +126,50 @@ impl Gc {
         }
     }
 
-    /// Unknown pages of which known pages of the same journal hold everything. An agent whose append was interrupted or refused
-    /// hands the same files in again; what nobody handed in again may be the only copy.
+    /// Returns the unknown pages whose content is entirely in known pages of the same journal. An agent resubmits the
+    /// same files after an interrupted or refused append. A page that was not resubmitted may be the only copy.
     async fn repeated_pages(&self, view: &CatalogView, roots: &BTreeSet<RootId>) -> Result<HashSet<RootId>> {
-        let mut alone = Held::new();
+        let mut unmatched = Held::new();
         for root in roots {
             if let Some(page) = self.unknown_page(root).await? {
-                let held = alone.entry((page.vault, page.source)).or_default();
-                held.extend(page.links.0.iter().map(|link| link.id));
+                let chunks = unmatched.entry((page.vault, page.source)).or_default();
+                chunks.extend(page.links.0.iter().map(|link| link.id));
             }
         }
-        let mut repeated = HashSet::new();
-        if alone.is_empty() {
-            return Ok(repeated);
+        let mut duplicates = HashSet::new();
+        if unmatched.is_empty() {
+            return Ok(duplicates);
         }
-        self.take_out_known(view, &mut alone).await?;
+        self.take_out_known(view, &mut unmatched).await?;
         for root in roots {
             if let Some(page) = self.unknown_page(root).await?
-                && let Some(alone) = alone.get(&(page.vault, page.source))
+                && let Some(unmatched) = unmatched.get(&(page.vault, page.source))
                 && !page.links.0.is_empty()
-                && !page.links.0.iter().any(|link| alone.contains(&link.id))
+                && !page.links.0.iter().any(|link| unmatched.contains(&link.id))
             {
-                repeated.insert(*root);
+                duplicates.insert(*root);
             }
         }
-        Ok(repeated)
+        Ok(duplicates)
     }
 
-    /// Takes out of `held` what known pages hold too.
-    async fn take_out_known(&self, view: &CatalogView, held: &mut Held) -> Result<()> {
+    /// Removes from `chunks` those that known pages also link to.
+    async fn take_out_known(&self, view: &CatalogView, chunks: &mut Held) -> Result<()> {
         let mut after = None;
         loop {
             let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
             for page in &pages.items {
-                let Some(held) = held.get_mut(&(page.vault, page.source.clone())) else {
+                let Some(chunks) = chunks.get_mut(&(page.vault, page.source.clone())) else {
                     continue;
                 };
-                if held.is_empty() {
+                if chunks.is_empty() {
                     continue;
                 }
-                // One that cannot be read proves nothing; marking tells of it.
+                // An unreadable page proves nothing. Marking reports it.
                 let root = page_object(&*self.store, page).await;
                 if let Ok(root) = root.and_then(|bytes| Ok(RootClear::decode(&bytes)?)) {
                     for link in &root.links.0 {
-                        held.remove(&link.id);
+                        chunks.remove(&link.id);
                     }
                 }
             }
@@ -192,12 +193,12 @@ pub(super) fn has_record(view: &CatalogView, id: SnapshotId) -> Result<bool> {
     Ok(view.snapshot(id)?.is_some() || view.journal_page(id)?.is_some())
 }
 
-/// Takes out of `roots` those that backups of this catalog were to make, where it knows what became of them, and returns the
-/// dead ones. A session that merely ended is no proof: its commit may be what a newer catalog knew.
+/// Removes from `roots` those whose backup session has a known outcome in this catalog, and returns the dead ones. A
+/// session that merely ended proves nothing, because a newer catalog may have recorded its commit.
 pub(super) fn take_dead(
     view: &CatalogView,
     roots: &mut BTreeSet<RootId>,
-    is_over: bool,
+    all_sessions_ended: bool,
 ) -> Result<Vec<RootId>> {
     let mut dead = Vec::new();
     let mut after = None;
@@ -205,11 +206,12 @@ pub(super) fn take_dead(
         let sessions = view.sessions(after.as_deref(), limits::LIST_PAGE)?;
         for session in sessions.items.iter().filter(|session| !session.is_journal) {
             let root = (session.vault, session.snapshot);
-            // A committed one's snapshot was there, and was forgotten since.
+            // If the session committed, its snapshot existed and has since been forgotten.
             let is_dead = session.given_up || session.state == SessionState::Committed;
-            // An open one's root is stored just before its commit, unless all sessions are over.
-            let is_decided = is_dead || (session.state == SessionState::Open && !is_over);
-            // Asked after the session was read: a commit may have been applied since the store was listed.
+            // An open session's root is stored just before its commit, unless all sessions have ended.
+            let is_decided = is_dead || (session.state == SessionState::Open && !all_sessions_ended);
+            // Check the catalog after reading the session, because a commit may have been applied since the store was
+            // listed.
             if is_decided && roots.remove(&root) && is_dead && !has_record(view, root.1)? {
                 dead.push(root);
             }

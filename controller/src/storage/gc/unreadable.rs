@@ -1,13 +1,18 @@
-//! Collection in a vault where a root or tree node is unreadable, so that marking cannot tell which chunks lie below it.
+//! Garbage collection in a vault where a root or tree node is unreadable, so that marking cannot find the chunks below
+//! it.
 //!
-//! The object may return from an offline store, and its snapshot must then restore. All chunks below it were stored when the snapshot
-//! was committed. A later pack can therefore hold the only usable copy of one of them only in these cases, and is then kept whole:
+//! The object may return from an offline store, and its snapshot must then restore. All chunks below it were stored
+//! when the snapshot was committed. A later pack can therefore hold the only usable copy of one of them only in these
+//! cases, and is then kept unchanged:
 //!
 //! - A collection moved the chunk there. Such packs belong to no session.
-//! - The chunk was uploaded again and its damaged pack was deleted. That deletion is `VaultUse::last_repair_index` or earlier.
-//! - The chunk was uploaded again and its first pack, which may be damaged, still exists. The index then has several places for it.
+//! - The chunk was uploaded again and its damaged pack was deleted. That deletion is at
+//!   `VaultUse::last_repair_index` or earlier.
+//! - The chunk was uploaded again and its first pack, which may be damaged, still exists. The index then has
+//!   several locations for it.
 //!
-//! Earlier versions did not maintain these conditions. Their snapshots have no commit index, and stop the collection of the vault.
+//! Earlier versions did not maintain these conditions. Their snapshots have no commit index, and stop the
+//! collection of the vault.
 
 use super::{Gc, mark::Live};
 use crate::{
@@ -17,7 +22,7 @@ use crate::{
 };
 use holdfast_core::{VaultId, limits};
 
-/// The newest snapshot in which marking met an unreadable object.
+/// The newest snapshot in which marking found an unreadable object.
 pub(super) struct Unreadable {
     pub whose: String,
     pub why: String,
@@ -25,7 +30,7 @@ pub(super) struct Unreadable {
 }
 
 impl Unreadable {
-    /// Reported after the rest of the vault was collected.
+    /// The error to report after the rest of the vault has been collected.
     pub fn error(self, verb: &str, bytes: u64) -> Error {
         let text = format!(
             "{}. Garbage collection {verb} {} MiB of newer data in its vault, and keeps all packs that it may need. {REMEDY}",
@@ -38,16 +43,16 @@ impl Unreadable {
 
 const REMEDY: &str = "Run `holdfastctl verify`, then back up the source again, restore the object from another store, or delete the snapshot. A deleted snapshot is removed after a day at the earliest, even with `--ignore-undo-period`";
 
-/// For damage that gives no bound on the packs that a repair needs.
-pub(super) fn stop(whose: &str, why: &str) -> Error {
+/// The error that skips a whole vault, for damage that gives no bound on the packs that a repair needs.
+pub(super) fn stop(owner: &str, reason: &str) -> Error {
     Error::corrupt(
-        whose,
-        format!("{why}, so garbage collection skips its vault. {REMEDY}"),
+        owner,
+        format!("{reason}, so garbage collection skips its vault. {REMEDY}"),
     )
 }
 
 impl Gc {
-    /// The entry up to which all packs must be kept whole.
+    /// The log index up to which all packs must be kept unchanged.
     pub(super) async fn protected_until(
         &self,
         view: &CatalogView,
@@ -59,7 +64,7 @@ impl Gc {
             let page = view.packs_of(vault, after.as_deref(), limits::LIST_PAGE)?;
             for pack in &page.items {
                 let id = pack.id;
-                // Without its contents, later copies of them cannot be recognised.
+                // If a pack is not indexed, later copies of its chunks cannot be recognised.
                 if !self.index.blocking(move |index| index.has_pack(id)).await? {
                     return Err(stop(&unreadable.whose, &unreadable.why));
                 }
@@ -86,11 +91,15 @@ impl Gc {
             .collect();
         for ids in unmarked.chunks(limits::IDS_PER_QUERY) {
             let (vault, ids) = (pack.vault, ids.to_vec());
-            let places = self
+            let locations = self
                 .index
                 .blocking(move |index| index.locate(vault, &ids))
                 .await?;
-            if places.iter().flatten().any(|place| place.pack != pack.id) {
+            if locations
+                .iter()
+                .flatten()
+                .any(|location| location.pack != pack.id)
+            {
                 return Ok(true);
             }
         }

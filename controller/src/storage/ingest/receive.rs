@@ -1,4 +1,4 @@
-//! Takes the frames of a pack: writes, hashes and checks them as they come.
+//! Receives the frames of a pack, and writes, hashes and validates them as they arrive.
 
 use super::Announced;
 use crate::error::{Error, Result};
@@ -12,23 +12,23 @@ use holdfast_repo::{
 use holdfast_store::Upload;
 use std::collections::VecDeque;
 
-/// Bytes hashed by one blocking task: large enough that starting it does not count.
+/// Bytes hashed per blocking task. Large enough to make the cost of spawning it negligible.
 const HASH_BATCH: usize = 1024 * 1024;
-/// Bytes of the end of a pack that are kept until it is whole.
+/// Bytes at the end of a pack that are kept in memory until the pack is complete.
 const TAIL_MAX: usize = DIRECTORY_MAX + TRAILER_LEN;
 const HASH_LEN: u64 = 32;
 
-/// A pack that is whole and is what it says.
+/// A complete pack whose content matches its ID.
 pub struct Received {
-    /// All its bytes, written.
+    /// The upload, with all bytes written.
     pub upload: Box<dyn Upload>,
-    /// What it holds.
+    /// The pack's directory.
     pub directory: PackDirectory,
     /// The key epoch of its first blob.
     pub epoch: Option<u32>,
 }
 
-/// A pack on its way: what has arrived is written and hashed.
+/// A pack that is being received. The bytes so far have been written and hashed.
 pub(super) struct Receiving {
     upload: Box<dyn Upload>,
     announced: Announced,
@@ -39,11 +39,11 @@ pub(super) struct Receiving {
     taken: u64,
 }
 
-/// Why receiving ended before the pack was whole.
+/// Why receiving stopped before the pack was complete.
 pub(super) enum Stopped {
-    /// The line broke: more may come later.
+    /// The connection failed, and the upload may be resumed.
     Broken(Error),
-    /// What came cannot become this pack, or the disk does not take it.
+    /// The data is invalid for this pack, or the write to disk failed.
     Refused(Error),
 }
 
@@ -60,7 +60,7 @@ impl Receiving {
         }
     }
 
-    /// Bytes that have arrived.
+    /// The number of bytes received so far.
     pub(super) fn taken(&self) -> u64 {
         self.taken
     }
@@ -97,7 +97,7 @@ impl Receiving {
         if self.head.len() < FIRST_EPOCH_END {
             let wanted = FIRST_EPOCH_END - self.head.len();
             self.head.extend_from_slice(&frame[..frame.len().min(wanted)]);
-            // As early as can be: a foreign pack is not worth its transfer.
+            // Check the vault as early as possible, to avoid transferring another vault's pack.
             if self.head.len() >= HEADER_LEN && pack_vault(&self.head)? != self.vault {
                 return Err(Error::refused(
                     ErrorKind::Denied,
@@ -106,13 +106,13 @@ impl Receiving {
             }
         }
         self.tail.push(frame.clone());
-        // Written and hashed side by side.
+        // Write and hash concurrently.
         let (written, hashed) = tokio::join!(self.upload.write(frame.clone()), self.hashing.push(frame));
         written?;
         hashed
     }
 
-    /// Checks the whole pack. On any error the upload is given up.
+    /// Validates the complete pack. On any error the upload is aborted.
     pub(super) async fn finish(self) -> Result<Received> {
         let Self {
             upload,
@@ -120,10 +120,10 @@ impl Receiving {
             hashing,
             head,
             tail,
-            taken,
+            taken: received_len,
             ..
         } = self;
-        match check(announced, taken, hashing, &tail).await {
+        match check(announced, received_len, hashing, &tail).await {
             Ok(directory) => Ok(Received {
                 upload,
                 directory,
@@ -137,8 +137,13 @@ impl Receiving {
     }
 }
 
-async fn check(announced: Announced, taken: u64, hashing: Hashing, tail: &Tail) -> Result<PackDirectory> {
-    if taken != announced.len {
+async fn check(
+    announced: Announced,
+    received_len: u64,
+    hashing: Hashing,
+    tail: &Tail,
+) -> Result<PackDirectory> {
+    if received_len != announced.len {
         return Err(refused(
             announced.pack,
             "the stream ended before the announced length",
@@ -159,7 +164,7 @@ fn directory(tail: &Tail, announced: Announced) -> Result<PackDirectory> {
     if trailer.id != announced.pack {
         return Err(refused(announced.pack, "its trailer has a different pack ID"));
     }
-    // Bounded by the trailer's own check.
+    // Decoding the trailer has already bounded this length.
     let len = usize::try_from(trailer.directory_len)
         .unwrap_or(usize::MAX)
         .min(DIRECTORY_MAX);
@@ -168,11 +173,11 @@ fn directory(tail: &Tail, announced: Announced) -> Result<PackDirectory> {
     Ok(PackDirectory::decode(bytes, trailer.directory_offset)?)
 }
 
-fn refused(pack: PackId, why: &str) -> Error {
-    Error::refused(ErrorKind::Invalid, format!("pack {pack} was rejected: {why}"))
+fn refused(pack: PackId, reason: &str) -> Error {
+    Error::refused(ErrorKind::Invalid, format!("pack {pack} was rejected: {reason}"))
 }
 
-/// Hashes all but the last bytes, off the async threads, a batch at a time.
+/// Hashes the first `len` bytes of a pack, which exclude the final hash, in batches on the blocking thread pool.
 struct Hashing {
     hasher: Option<blake3::Hasher>,
     left: u64,
@@ -203,17 +208,17 @@ impl Hashing {
     }
 
     async fn hash(&mut self) -> Result<()> {
-        let died = || Error::Internal("a hashing worker failed".into());
+        let worker_failed = || Error::Internal("a hashing worker failed".into());
         let pieces = std::mem::take(&mut self.gathered);
         self.gathered_len = 0;
-        let mut hasher = self.hasher.take().ok_or_else(died)?;
+        let mut hasher = self.hasher.take().ok_or_else(worker_failed)?;
         let task = tokio::task::spawn_blocking(move || {
             for piece in &pieces {
                 hasher.update(piece);
             }
             hasher
         });
-        self.hasher = Some(task.await.map_err(|_| died())?);
+        self.hasher = Some(task.await.map_err(|_| worker_failed())?);
         Ok(())
     }
 
@@ -226,7 +231,7 @@ impl Hashing {
     }
 }
 
-/// The last frames, as many as a directory can need.
+/// The last frames of a pack: enough to hold the largest directory.
 #[derive(Default)]
 struct Tail {
     frames: VecDeque<Bytes>,
@@ -246,7 +251,7 @@ impl Tail {
         }
     }
 
-    /// The last `wanted` bytes, or all where there are fewer.
+    /// Returns the last `wanted` bytes, or all bytes if there are fewer.
     fn last(&self, wanted: usize) -> Vec<u8> {
         let mut skip = self.len.saturating_sub(wanted);
         let mut bytes = Vec::with_capacity(wanted.min(self.len));

@@ -1,7 +1,7 @@
-//! Registers packs through Raft, many in one entry.
+//! Registers packs through Raft, batching many into one log entry.
 //!
-//! No timer: an entry takes with it all that came while the one before was being agreed on. Alone, a pack waits
-//! for nothing; under load the batches grow by themselves.
+//! There is no timer: each entry includes all packs that arrived while the previous entry was being committed. A single
+//! pack is not delayed, and batches grow automatically under load.
 
 use crate::{
     catalog::{Command, PackOutcome, PackRegistration, Reply},
@@ -13,14 +13,14 @@ use holdfast_store::ObjectKind;
 use std::collections::BTreeSet;
 use tokio::sync::{mpsc, oneshot};
 
-/// A pack, the members that hold it, and where to send the outcome.
+/// A queued registration: the pack, the members that hold it, and the channel for the outcome.
 type Waiting = (
     PackRegistration,
     BTreeSet<u64>,
     oneshot::Sender<Result<PackOutcome>>,
 );
 
-/// The way to the catalog for packs. Cheap to clone; ends when all clones are dropped.
+/// A handle to the task that registers packs. It is cheap to clone, and the task exits when all clones are dropped.
 #[derive(Clone)]
 pub struct Registrar {
     catalog: Catalog,
@@ -28,7 +28,7 @@ pub struct Registrar {
 }
 
 impl Registrar {
-    /// Starts the task that proposes.
+    /// Starts the task that proposes the batches.
     #[must_use]
     pub fn start(catalog: Catalog) -> Self {
         let (queue, waiting) = mpsc::channel(limits::REGISTER_BATCH);
@@ -36,17 +36,17 @@ impl Registrar {
         Self { catalog, queue }
     }
 
-    /// Registers one pack; returns when the catalog has applied it.
+    /// Registers one pack, and returns once the catalog has applied it.
     ///
     /// # Errors
-    /// `Unavailable` when nobody can say what came of it; registering again is safe.
+    /// `Unavailable` if the outcome is unknown. It is safe to retry.
     pub async fn register(&self, pack: PackRegistration) -> Result<PackOutcome> {
         let ended = || Error::Unavailable("the controller is shutting down".into());
-        let (answer, outcome) = oneshot::channel();
-        // Outside the batch, so that packs are mirrored concurrently.
+        let (reply_to, outcome) = oneshot::channel();
+        // Mirror before joining a batch, so that packs are mirrored concurrently.
         let holders = self.catalog.mirror(&[ObjectKind::Pack(pack.pack)]).await?;
         self.queue
-            .send((pack, holders, answer))
+            .send((pack, holders, reply_to))
             .await
             .map_err(|_| ended())?;
         outcome.await.map_err(|_| ended())?
@@ -76,9 +76,9 @@ async fn run(catalog: Catalog, mut queue: mpsc::Receiver<Waiting>) {
 fn answer(waiting: Vec<oneshot::Sender<Result<PackOutcome>>>, reply: Result<Reply>) {
     let failed: Box<dyn Fn() -> Error> = match reply {
         Ok(Reply::Packs(outcomes)) if outcomes.len() == waiting.len() => {
-            for (answer, outcome) in waiting.into_iter().zip(outcomes) {
-                // Whoever does not wait any more asks again.
-                let _ = answer.send(Ok(outcome));
+            for (reply_to, outcome) in waiting.into_iter().zip(outcomes) {
+                // A caller that has stopped waiting retries later.
+                let _ = reply_to.send(Ok(outcome));
             }
             return;
         }
@@ -88,7 +88,7 @@ fn answer(waiting: Vec<oneshot::Sender<Result<PackOutcome>>>, reply: Result<Repl
         Err(Error::Refused(refusal)) => Box::new(move || Error::Refused(refusal.clone())),
         Err(error) => Box::new(move || Error::Unavailable(error.to_string())),
     };
-    for answer in waiting {
-        let _ = answer.send(Err(failed()));
+    for reply_to in waiting {
+        let _ = reply_to.send(Err(failed()));
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of taking packs in: what is refused, and what a crash at any step leaves.
+//! Tests of receiving packs: invalid uploads, resumption, disk faults and the reserve.
 
 use super::*;
 use crate::data::fixture::{Packer, VAULT, World, tree};
@@ -36,7 +36,7 @@ async fn only_whole_packs_that_are_what_they_say_are_taken() {
         pack: id,
         len: bytes.len() as u64,
     };
-    let cut = bytes[..bytes.len() - 1].to_vec();
+    let truncated = bytes[..bytes.len() - 1].to_vec();
     let longer = [bytes.clone(), vec![0]].concat();
     let other = Announced {
         pack: PackId([7; 32]),
@@ -48,7 +48,7 @@ async fn only_whole_packs_that_are_what_they_say_are_taken() {
         ..announced
     };
     for (announced, bytes, expected) in [
-        (announced, cut, ErrorKind::Invalid),
+        (announced, truncated, ErrorKind::Invalid),
         (announced, longer, ErrorKind::Invalid),
         (other, bytes.clone(), ErrorKind::Corrupt),
         (short, bytes.clone(), ErrorKind::Invalid),
@@ -102,16 +102,16 @@ async fn an_upload_that_broke_goes_on_where_it_was_and_a_newer_one_ends_an_older
     };
     let half = bytes.len() / 2;
     let frame = |range: std::ops::Range<usize>| Ok(Bytes::copy_from_slice(&bytes[range]));
-    // Its line is dead, which the server does not know.
-    let taken = tokio::sync::Notify::new();
+    // The first upload's connection is dead, but the server has not noticed.
+    let half_received = tokio::sync::Notify::new();
     let silence = futures::stream::once(async {
-        taken.notify_one();
+        half_received.notify_one();
         futures::future::pending().await
     });
     let silent = futures::stream::iter([frame(0..half)]).chain(Box::pin(silence));
     let first = world.ingest.receive(&session, announced, 0, silent);
     let second = async {
-        taken.notified().await;
+        half_received.notified().await;
         let arrived = world.ingest.arrived(&session, announced).await.unwrap();
         assert_eq!(arrived, half as u64);
         let wrong = futures::stream::iter([frame(half - 1..bytes.len())]);
@@ -221,9 +221,9 @@ async fn wal_may_use_half_of_the_reserve_and_data_none_of_it() {
         is_journal: true,
         ..data.clone()
     };
-    // Far from both limits, since other programs use that file system too.
+    // Stay far from both limits, because other programs use this file system too.
     let free = world.store.space().await.unwrap().free;
-    for (at, (reserve, taken)) in [
+    for (at, (reserve, is_accepted)) in [
         (free / 2, [true, true]),
         (free / 2 * 3, [false, true]),
         (free.saturating_mul(3), [false, false]),
@@ -237,7 +237,7 @@ async fn wal_may_use_half_of_the_reserve_and_data_none_of_it() {
             &world.catalog,
             Some(reserve),
         );
-        for (session, taken) in [&data, &wal].into_iter().zip(taken) {
+        for (session, is_accepted) in [&data, &wal].into_iter().zip(is_accepted) {
             let (pack, ..) = tree(&format!("{at}{}", session.is_journal), 3, 1000);
             let announced = Announced {
                 pack: pack.0,
@@ -247,7 +247,11 @@ async fn wal_may_use_half_of_the_reserve_and_data_none_of_it() {
             let received = ingest.receive(session, announced, 0, frames).await;
             assert_eq!(
                 received.map_err(|error| error.kind()),
-                if taken { Ok(false) } else { Err(ErrorKind::NoSpace) },
+                if is_accepted {
+                    Ok(false)
+                } else {
+                    Err(ErrorKind::NoSpace)
+                },
                 "{reserve} of {free}, journal: {}",
                 session.is_journal
             );

@@ -1,4 +1,5 @@
-//! Uploads under way, and those whose line broke: what had arrived is kept for a while, and the next attempt goes on there.
+//! Tracks active and interrupted pack uploads. The received part of an interrupted upload is kept for a while, so that
+//! the next attempt can resume.
 
 use super::receive::Receiving;
 use crate::{
@@ -14,11 +15,11 @@ use std::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Less than this is sent again sooner than it is asked for.
+/// Shorter partial uploads are discarded, because resending them is faster than asking for the resume offset.
 const KEPT_MIN: u64 = 256 * 1024;
-/// Most broken uploads that are kept: each holds the last megabytes of its pack in memory.
+/// Maximum number of interrupted uploads that are kept. Each holds the last megabytes of its pack in memory.
 const KEPT_MAX: usize = 16;
-/// A line that is away for longer costs what was on it.
+/// How long an interrupted upload can be resumed.
 const KEPT_FOR: Duration = Duration::from_secs(15 * 60);
 /// How long an older upload of the same pack may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,20 +36,21 @@ struct Table {
 
 #[derive(Clone, Default)]
 struct Running {
-    /// Cancelled when a newer upload of the same pack begins: its sender has given the older one up.
+    /// Cancelled when a newer upload of the same pack starts, which means that the sender has abandoned this one.
     superseded: CancellationToken,
     ended: CancellationToken,
 }
 
 struct Broken {
     pack: PackId,
-    /// Nobody goes on with it after this one ended. None for what a spool sends, which lives longer than its sessions.
+    /// The upload is discarded when this session ends. `None` for uploads from a WAL spool, which outlives its
+    /// sessions.
     owner: Option<SessionId>,
     at: Instant,
     receiving: Receiving,
 }
 
-/// The right to receive a pack, which one stream has at a time.
+/// The exclusive right to receive a pack. Only one stream holds it at a time.
 pub(super) struct Turn<'u> {
     uploads: &'u Uploads,
     pack: PackId,
@@ -56,7 +58,8 @@ pub(super) struct Turn<'u> {
 }
 
 impl Uploads {
-    /// Ends an older upload of the same pack: the server may not have seen yet that its line broke.
+    /// Acquires the right to receive `pack`. Stops any older upload of it, because the server may not have noticed that
+    /// its connection failed.
     pub(super) async fn begin(&self, pack: PackId) -> Result<Turn<'_>> {
         let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
@@ -87,44 +90,44 @@ impl Uploads {
         }
     }
 
-    /// Sessions that could go on with what is kept.
+    /// The sessions that own interrupted uploads.
     pub(super) fn owners(&self) -> Vec<SessionId> {
         let table = self.0.lock();
-        table.broken.iter().filter_map(|broken| broken.owner).collect()
+        table.broken.iter().filter_map(|upload| upload.owner).collect()
     }
 
-    /// Gives up what was kept for too long, and what belonged to these sessions.
+    /// Discards the interrupted uploads that have expired or belong to the `ended` sessions.
     pub(super) async fn give_up(&self, ended: &[SessionId]) {
-        let given_up: VecDeque<Broken> = {
+        let discarded: VecDeque<Broken> = {
             let mut table = self.0.lock();
-            let (old, kept) = std::mem::take(&mut table.broken).into_iter().partition(|broken| {
-                broken.at.elapsed() >= KEPT_FOR || broken.owner.is_some_and(|owner| ended.contains(&owner))
+            let (old, kept) = std::mem::take(&mut table.broken).into_iter().partition(|upload| {
+                upload.at.elapsed() >= KEPT_FOR || upload.owner.is_some_and(|owner| ended.contains(&owner))
             });
             table.broken = kept;
             old
         };
-        for broken in given_up {
-            broken.receiving.abort().await;
+        for upload in discarded {
+            upload.receiving.abort().await;
         }
     }
 }
 
 impl Turn<'_> {
-    /// Returns when a newer upload of the same pack wants to begin.
+    /// Resolves when a newer upload of the same pack wants to start.
     pub(super) async fn superseded(&self) {
         self.running.superseded.cancelled().await;
     }
 
-    /// What had arrived before the line broke.
+    /// Takes the pack's interrupted upload, if one was kept.
     pub(super) fn resume(&self) -> Option<Receiving> {
         let mut table = self.uploads.0.lock();
-        let at = table.broken.iter().position(|broken| broken.pack == self.pack)?;
-        table.broken.remove(at).map(|broken| broken.receiving)
+        let at = table.broken.iter().position(|upload| upload.pack == self.pack)?;
+        table.broken.remove(at).map(|upload| upload.receiving)
     }
 
-    /// Keeps what has arrived for the next attempt.
+    /// Keeps the received bytes for the next attempt.
     pub(super) async fn keep(&self, receiving: Receiving, session: &Session) {
-        let given_up = if receiving.taken() < KEPT_MIN {
+        let discarded = if receiving.taken() < KEPT_MIN {
             Some(receiving)
         } else {
             let mut table = self.uploads.0.lock();
@@ -135,9 +138,9 @@ impl Turn<'_> {
                 at: Instant::now(),
                 receiving,
             });
-            oldest.flatten().map(|broken| broken.receiving)
+            oldest.flatten().map(|upload| upload.receiving)
         };
-        if let Some(receiving) = given_up {
+        if let Some(receiving) = discarded {
             receiving.abort().await;
         }
     }

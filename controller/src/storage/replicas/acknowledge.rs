@@ -1,5 +1,8 @@
-//! `after`: a snapshot or a page of WAL is acknowledged only once it restores from other sites too. That takes every pack that its
-//! vault has so far, since it may rely on any of them, and the earlier roots, since WAL is of use only without gaps.
+//! Implements a policy's `after` setting: a snapshot or WAL page is acknowledged only once it can be restored from the
+//! named sites too.
+//!
+//! That requires every pack that its vault has so far, because it may rely on any of them. It also requires the earlier
+//! roots, because WAL is useful only without gaps.
 
 use super::{
     Sites, blocking, members,
@@ -22,17 +25,18 @@ use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis, VaultId}
 use holdfast_store::ObjectKind;
 use std::{sync::Arc, time::Duration};
 
-/// How long one attempt waits for a site: for a snapshot, and for WAL, which piles up on its server meanwhile.
+/// How long one attempt waits for a site: (for a snapshot, for WAL). The second is shorter, because WAL accumulates on
+/// its server meanwhile.
 const TIMEOUT: (Duration, Duration) = (Duration::from_secs(1800), Duration::from_secs(120));
-/// How often a copy is repeated at once because the store may have lost objects meanwhile.
+/// Maximum number of immediate attempts at a copy. It is repeated when the store may have lost objects meanwhile.
 const ATTEMPTS: usize = 3;
 
-/// A root whose acknowledgement is due.
+/// A root that is waiting to be acknowledged.
 pub(crate) struct Pending<'a> {
     pub session: &'a Session,
     pub id: SnapshotId,
     pub root: &'a Bytes,
-    /// When all below it was found in the primary store.
+    /// When everything that the root references was found in the primary store.
     pub checked_at: UnixMillis,
 }
 
@@ -42,17 +46,18 @@ impl Sites {
         Ok(policy_of(&self.catalog.view(), source)?.is_some_and(|policy| !policy.after.is_empty()))
     }
 
-    /// Refuses WAL that would wait for a site that is away: each attempt would leave its packs in the primary store.
+    /// Refuses WAL that would wait for an offline site, because each attempt would leave its packs in the primary
+    /// store.
     pub(crate) fn check_reachable(&self, source: &SourceRef) -> Result<()> {
         let (view, replicas) = (self.catalog.view(), self.replicas());
         let Some(policy) = policy_of(&view, source)?.filter(|policy| policy.on_unavailable.is_wait()) else {
             return Ok(());
         };
         for site in &policy.after {
-            let is_there = |replica: &Arc<Replica>| {
+            let is_available = |replica: &Arc<Replica>| {
                 replica.document.site == *site && replica.state.lock().away.is_none()
             };
-            if !replicas.iter().any(is_there) && !primary_sites(&view)?.contains(site) {
+            if !replicas.iter().any(is_available) && !primary_sites(&view)?.contains(site) {
                 let text = format!(
                     "policy {} requires site {site}, which is unavailable; see `holdfastctl status`",
                     policy.name
@@ -63,17 +68,17 @@ impl Sites {
         members::check_in_sync(&view, &policy)
     }
 
-    /// Returns once the root may be acknowledged; `Unavailable` lets its agent ask again.
+    /// Waits until the root may be acknowledged. On `Unavailable`, the agent retries.
     pub(crate) async fn before_acknowledging(&self, pending: Pending<'_>) -> Result<()> {
         let (view, source) = (self.catalog.view(), &pending.session.source);
-        // A store stays in step only by getting this root too.
-        let take = |replica: Arc<Replica>| {
+        // A store remains in sync for this source only if it receives this root too.
+        let take_sync_state = |replica: Arc<Replica>| {
             let mut state = replica.state.lock();
-            let in_step_at = state.in_step.remove(source).then_some(state.epoch);
+            let in_sync_epoch = state.in_step.remove(source).then_some(state.epoch);
             drop(state);
-            (replica, in_step_at)
+            (replica, in_sync_epoch)
         };
-        let replicas: Vec<_> = self.replicas().into_iter().map(take).collect();
+        let replicas: Vec<_> = self.replicas().into_iter().map(take_sync_state).collect();
         let Some(policy) = policy_of(&view, source)?.filter(|policy| !policy.after.is_empty()) else {
             return Ok(());
         };
@@ -81,7 +86,7 @@ impl Sites {
         let mut copies = Vec::new();
         let mut sites = Vec::new();
         for site in &policy.after {
-            // Once degraded, nothing waits for a site until it has caught up.
+            // Once a site is marked as degraded, acknowledgements do not wait for it until it has caught up.
             if !primary.contains(site) && (waits || view.get(&keys::degraded(site, source))?.is_none()) {
                 sites.push(site);
                 copies.push(self.copy_to_site(site, &replicas, &pending));
@@ -91,7 +96,7 @@ impl Sites {
             let Err(why) = copied else { continue };
             if waits {
                 let text = format!("policy {} is waiting for site {site}: {why}", policy.name);
-                // The agent then opens the journal anew, and is refused before it sends anything.
+                // `Fenced` makes the agent reopen the journal, which is refused before it sends any data.
                 let reopens = pending.session.is_journal && self.check_reachable(source).is_err();
                 let kind = if reopens {
                     ErrorKind::Fenced
@@ -111,7 +116,7 @@ impl Sites {
         self.wait_for_members(pending.session, pending.id).await
     }
 
-    /// One store of the site is enough.
+    /// Copies the root to a site. It succeeds as soon as one store of the site has it.
     async fn copy_to_site(
         &self,
         site: &Name,
@@ -119,9 +124,9 @@ impl Sites {
         pending: &Pending<'_>,
     ) -> Result<(), String> {
         let mut copies = Vec::new();
-        for (replica, in_step_at) in replicas {
+        for (replica, in_sync_epoch) in replicas {
             if replica.document.site == *site {
-                copies.push(Box::pin(self.copy_to_store(replica, *in_step_at, pending)));
+                copies.push(Box::pin(self.copy_to_store(replica, *in_sync_epoch, pending)));
             }
         }
         if copies.is_empty() {
@@ -141,11 +146,11 @@ impl Sites {
     async fn copy_to_store(
         &self,
         replica: &Arc<Replica>,
-        in_step_at: Option<u64>,
+        in_sync_epoch: Option<u64>,
         pending: &Pending<'_>,
     ) -> Result<()> {
         for _ in 0..ATTEMPTS {
-            if self.try_copy(replica, in_step_at, pending).await? {
+            if self.try_copy(replica, in_sync_epoch, pending).await? {
                 return Ok(());
             }
         }
@@ -175,11 +180,11 @@ impl Sites {
         .await
     }
 
-    /// False if the listing that the copy relied on is no longer valid.
+    /// Returns `false` if the listing that the copy relied on is no longer valid.
     async fn try_copy(
         &self,
         replica: &Arc<Replica>,
-        in_step_at: Option<u64>,
+        in_sync_epoch: Option<u64>,
         pending: &Pending<'_>,
     ) -> Result<bool> {
         let transfer = Transfer::begin(self, replica).await?;
@@ -194,7 +199,7 @@ impl Sites {
         self.check_not_archived(replica, vault).await?;
         let kind = ObjectKind::Root(vault, pending.id);
         let mut earlier = Vec::new();
-        if in_step_at != Some(epoch) {
+        if in_sync_epoch != Some(epoch) {
             let (view, replica) = (self.catalog.view(), Arc::clone(replica));
             earlier = blocking(move || {
                 objects::roots(&view, |root| {
@@ -209,7 +214,7 @@ impl Sites {
         } else {
             transfer.write(kind, vault, pending.root.clone()).await?;
         }
-        // A clone may have deleted packs during the copy.
+        // A clone of this controller may have deleted packs during the copy.
         self.check_owner(replica, &*transfer.store).await?;
         let mut state = replica.state.lock();
         if state.epoch == epoch {

@@ -1,22 +1,24 @@
-//! The data that one vault still has to copy to one store. Vaults take turns, so that a large one does not delay the others.
+//! The data of one vault that remains to be copied to one store. Vaults take turns, so that a large one does not delay
+//! the others.
 
 use super::{objects::Object, transfer::Transfer};
 use crate::{catalog::model::Watermark, error::Result};
 use holdfast_core::VaultId;
 use std::time::Duration;
 
-/// Most roots that are copied in one turn.
+/// Maximum number of roots that are copied in one turn.
 const ROOTS_PER_TURN: usize = 256;
 
-/// What a store lacked of a vault at one moment. Later data waits for the next backlog, so that this one always ends.
+/// The objects of a vault that a store lacked at one point in time. Later data waits for the next backlog, so that this
+/// one always finishes.
 pub(super) struct Backlog {
-    /// The store has everything below this once the backlog is copied.
+    /// Once the backlog is copied, the store has everything below this watermark.
     pub mark: Watermark,
-    /// The roots need no pack that was registered after this entry.
+    /// The roots need no pack that was registered after this log index.
     pub as_of: u64,
     /// Some objects have no intact copy in any store.
     pub has_lost_objects: bool,
-    /// Both newest first.
+    /// Packs and roots are both sorted newest first.
     packs: Vec<Object>,
     roots: Vec<Object>,
 }
@@ -44,7 +46,7 @@ impl Backlog {
             .sum()
     }
 
-    /// Copies for about that long, and returns whether the backlog is finished.
+    /// Copies for about `duration`, and returns whether the backlog is finished.
     pub async fn take_turn(
         &mut self,
         transfer: &Transfer<'_>,

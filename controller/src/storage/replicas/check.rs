@@ -1,4 +1,5 @@
-//! `verify` over all stores: what one of them lost is put back from another, and only what cannot be is a finding.
+//! Runs `verify` across all stores. An object that one store has lost is repaired from another, and only unrepairable
+//! objects are reported as findings.
 
 use super::{
     Sites, blocking,
@@ -13,7 +14,7 @@ use holdfast_proto::v1::{self, verify_stores_response::Body};
 use std::sync::Arc;
 
 impl Sites {
-    /// The primary store's findings, then those of the further ones, then the summary.
+    /// Streams the findings for the primary store, then those for the secondary stores, then the summary.
     pub(crate) fn verify(
         self: &Arc<Self>,
         primary: Verify,
@@ -81,9 +82,10 @@ impl Sites {
         findings
     }
 
-    /// How many objects the store is counted on for, and how many of them are lost.
+    /// Verifies and repairs one secondary store. Returns how many objects it is expected to hold, and how many of them
+    /// are lost.
     async fn verify_copy(&self, replica: &Arc<Replica>, read_data: bool) -> Result<(usize, usize)> {
-        let before = {
+        let old_inventory = {
             let mut state = replica.state.lock();
             state.listed_at = None;
             state.inventory.clone().unwrap_or_default()
@@ -91,7 +93,9 @@ impl Sites {
         let transfer = Transfer::begin(self, replica).await?;
         let (view, listed) = (self.catalog.view(), Arc::clone(replica));
         let is_expected = move |object: &Object| {
-            object.is_in(&before) || listed.has(object) || listed.state.lock().damaged.contains(&object.kind)
+            object.is_in(&old_inventory)
+                || listed.has(object)
+                || listed.state.lock().damaged.contains(&object.kind)
         };
         let expected = blocking(move || objects::all(&view, is_expected)).await?;
         let mut lost = 0;

@@ -1,4 +1,5 @@
-//! Puts back what the primary store lost: one object when a reader meets it, and all of them after a disk was replaced.
+//! Repairs the primary store from secondary stores: a single object when a read fails, and all missing objects after a
+//! disk was replaced.
 
 use super::{
     Sites, TRANSFERS, blocking,
@@ -23,16 +24,17 @@ use std::{
 
 /// Two damaged copies are compared in blocks of this length.
 const BLOCK: usize = 512;
-/// Most places in which they may differ: each doubles the hashing.
+/// Maximum number of ranges in which two damaged copies may differ. Each one doubles the hashing work.
 const DIFFERENCES_MAX: usize = 6;
-/// How often it is tried again while the primary store lacks something.
+/// Interval between refill attempts while the primary store lacks objects.
 const REFILL_BACKOFF: Duration = Duration::from_secs(60);
 
 impl Sites {
-    /// An object's bytes from any store; none where it is whole nowhere. The primary store is healed on the way.
+    /// Reads an object from any store, and repairs the primary store if necessary. Returns `None` if no store has an
+    /// intact copy.
     pub(super) async fn read_whole(&self, object: Object) -> Result<Option<Bytes>> {
-        let _alone = self.healing.lock(&object).await;
-        let own = match object.read(&*self.primary).await {
+        let _guard = self.healing.lock(&object).await;
+        let primary_read = match object.read(&*self.primary).await {
             Ok(Content::Whole(bytes)) => {
                 self.bypassed.lock().remove(&object.kind);
                 return Ok(Some(bytes));
@@ -40,22 +42,22 @@ impl Sites {
             Ok(Content::Damaged(bytes)) => Ok(bytes),
             Err(offline) => Err(offline),
         };
-        let is_wanted = || Object::find(&self.catalog.view(), object.kind).map(|found| found.is_some());
-        if !is_wanted()? {
+        let is_in_catalog = || Object::find(&self.catalog.view(), object.kind).map(|found| found.is_some());
+        if !is_in_catalog()? {
             return Ok(None);
         }
-        let damaged = own.as_ref().ok().cloned().unwrap_or_default();
+        let damaged = primary_read.as_ref().ok().cloned().unwrap_or_default();
         let Some((bytes, from)) = self.read_copy(object, damaged).await? else {
-            return own.map(|_| None);
+            return primary_read.map(|_| None);
         };
         let (name, store) = (object.name(), &from.document.name);
-        let written = match own {
+        let written = match primary_read {
             Ok(_) => objects::write(&*self.primary, object.kind, bytes.clone()).await,
             Err(offline) => Err(offline),
         };
         match written {
-            // A collection came between.
-            Ok(()) if !is_wanted()? => self.primary.delete(&name).await?,
+            // Garbage collection deleted the object in the meantime.
+            Ok(()) if !is_in_catalog()? => self.primary.delete(&name).await?,
             Ok(()) => {
                 tracing::warn!(object = %name, from = %store, "repaired a corrupt or missing object in the primary store");
                 self.bypassed.lock().remove(&object.kind);
@@ -109,19 +111,19 @@ impl Sites {
 
     async fn refill(&self, verify: &Verify) -> Result<()> {
         let view = self.catalog.view();
-        let (began, there) = (view.catalog_time()?, objects::list(&*self.primary).await?);
+        let (started_at, inventory) = (view.catalog_time()?, objects::list(&*self.primary).await?);
         let bypassed = std::mem::take(&mut *self.bypassed.lock());
-        let is_lacking = move |object: &Object| {
-            (object.at <= began && !object.is_in(&there)) || bypassed.contains_key(&object.kind)
+        let is_missing = move |object: &Object| {
+            (object.at <= started_at && !object.is_in(&inventory)) || bypassed.contains_key(&object.kind)
         };
-        let lacking = blocking(move || objects::all(&view, is_lacking)).await?;
+        let missing = blocking(move || objects::all(&view, is_missing)).await?;
         let mut counts: HashMap<VaultId, u64> = HashMap::new();
-        for object in &lacking {
+        for object in &missing {
             *counts.entry(object.vault).or_default() += 1;
         }
         *self.to_refill.lock() = counts;
         let replicas = self.replicas();
-        let (packs, roots): (Vec<_>, Vec<_>) = lacking
+        let (packs, roots): (Vec<_>, Vec<_>) = missing
             .into_iter()
             .filter(|object| replicas.iter().any(|replica| replica.has(object)))
             .partition(|object| object.index.is_some());
@@ -130,7 +132,7 @@ impl Sites {
                 .map(|object| async move { (object.vault, self.read_whole(object).await) })
                 .buffer_unordered(TRANSFERS);
             while let Some((vault, read)) = reads.next().await {
-                // It takes nothing: fetching the rest would be in vain.
+                // The primary store rejects repairs, so fetching the rest would be pointless.
                 if !self.bypassed.lock().is_empty() {
                     return Ok(());
                 }
@@ -161,45 +163,45 @@ impl Sites {
         root_damage::examine(&self.catalog, &*verify.store, &copied).await
     }
 
-    /// Objects that the primary store is known to lack.
+    /// Number of objects that the primary store is known to lack.
     pub(crate) fn primary_lacks(&self) -> u64 {
         let to_refill: u64 = self.to_refill.lock().values().sum();
         to_refill.max(self.bypassed.lock().len() as u64)
     }
 
-    /// The same for each vault. None while the primary store rejects repairs, which affects all vaults.
+    /// Number of missing objects per vault. `None` while the primary store rejects repairs, which affects all vaults.
     pub(crate) fn primary_lacks_by_vault(&self) -> Option<HashMap<VaultId, u64>> {
         let accepts_repairs = self.bypassed.lock().is_empty();
         accepts_repairs.then(|| self.to_refill.lock().clone())
     }
 
-    /// Objects that were replaced from another store since the start.
+    /// Number of objects that were repaired from another store since the start.
     pub(crate) fn healed(&self) -> u64 {
         self.healed.load(Ordering::Relaxed)
     }
 }
 
-/// The whole object out of two copies that are damaged in different places.
-fn splice(one: &[u8], other: &[u8], is_whole: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
-    let mut places: Vec<Range<usize>> = Vec::new();
+/// Reconstructs an intact object from two copies that are damaged in different places.
+fn splice(one: &[u8], other: &[u8], is_intact: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let mut ranges: Vec<Range<usize>> = Vec::new();
     for (number, (a, b)) in one.chunks(BLOCK).zip(other.chunks(BLOCK)).enumerate() {
         let start = number * BLOCK;
-        match places.last_mut() {
+        match ranges.last_mut() {
             _ if a == b => {}
             Some(last) if last.end == start => last.end += a.len(),
-            _ => places.push(start..start + a.len()),
+            _ => ranges.push(start..start + a.len()),
         }
     }
-    if one.len() != other.len() || places.len() > DIFFERENCES_MAX {
+    if one.len() != other.len() || ranges.len() > DIFFERENCES_MAX {
         return None;
     }
     let mut bytes = one.to_vec();
-    for choice in 1..1_usize << places.len() {
-        for (bit, place) in places.iter().enumerate() {
+    for choice in 1..1_usize << ranges.len() {
+        for (bit, range) in ranges.iter().enumerate() {
             let from = if (choice >> bit) & 1 == 1 { other } else { one };
-            bytes[place.clone()].copy_from_slice(&from[place.clone()]);
+            bytes[range.clone()].copy_from_slice(&from[range.clone()]);
         }
-        if is_whole(&bytes) {
+        if is_intact(&bytes) {
             return Some(bytes);
         }
     }
@@ -212,10 +214,10 @@ mod tests {
 
     #[test]
     fn copies_that_are_damaged_in_different_places_make_a_whole_one() {
-        let whole = vec![7; 10_000];
-        let damaged = |places: &[usize]| {
-            let mut bytes = whole.clone();
-            places.iter().for_each(|at| bytes[*at] = 0);
+        let intact = vec![7; 10_000];
+        let damaged = |offsets: &[usize]| {
+            let mut bytes = intact.clone();
+            offsets.iter().for_each(|at| bytes[*at] = 0);
             bytes
         };
         for (one, other, is_healed) in [
@@ -223,9 +225,9 @@ mod tests {
             (&[0, 600, 9999], &[3000, 6000], true),
             (&[5, 3000], &[5], false),
         ] {
-            let spliced = splice(&damaged(one), &damaged(other), |bytes| bytes == whole);
-            assert_eq!(spliced, is_healed.then(|| whole.clone()));
+            let spliced = splice(&damaged(one), &damaged(other), |bytes| bytes == intact);
+            assert_eq!(spliced, is_healed.then(|| intact.clone()));
         }
-        assert_eq!(splice(&whole[..700], &damaged(&[1]), |_| true), None);
+        assert_eq!(splice(&intact[..700], &damaged(&[1]), |_| true), None);
     }
 }

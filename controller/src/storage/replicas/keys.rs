@@ -25,12 +25,12 @@ impl Sites {
         });
         let mut stores: Vec<_> = join_all(reads).await.into_iter().flatten().collect();
         stores.push(key_objects_in(&*self.primary).await?);
-        let of_vault = stores.into_iter().filter_map(|mut store| store.remove(&vault));
-        Ok(of_vault.flat_map(|objects| objects.into_values()).collect())
+        let vault_keys = stores.into_iter().filter_map(|mut store| store.remove(&vault));
+        Ok(vault_keys.flat_map(|objects| objects.into_values()).collect())
     }
 
-    /// Copies the key objects to all secondary stores now, and reads the vault's back. Returns the stores that failed, with the
-    /// reason. They remain restorable, because every transfer copies keys before data.
+    /// Copies the key objects to all secondary stores now, and reads back those of `vault`. Returns the stores that
+    /// failed, with the reason. Those stores remain restorable, because every transfer copies keys before data.
     pub(crate) async fn copy_keys(&self, vault: VaultId) -> Result<Vec<(String, String)>> {
         let wanted = &self.catalog.view().key_objects(vault)?;
         let copies = self.replicas().into_iter().map(|replica| async move {

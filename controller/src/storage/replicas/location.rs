@@ -1,5 +1,5 @@
-//! From a store's document to the store. One is made only when its document is first applied: from then on an empty location is a
-//! disk that is not mounted.
+//! Opens or creates the store that a store document describes. A store is created only when its document is first
+//! applied. After that, an empty location is treated as an unmounted disk.
 
 use super::{Sites, blocking, placement::primary_sites};
 use crate::{
@@ -17,8 +17,8 @@ use std::{
     sync::Arc,
 };
 
-/// Opens the store of that id. Another store at its location is not touched, and the directory of
-/// another cluster is not locked.
+/// Opens the store with this ID. A different store at the location is not touched, and a directory that another cluster
+/// owns is not locked.
 pub(super) async fn open(
     document: &StoreDocument,
     id: StoreId,
@@ -31,7 +31,7 @@ pub(super) async fn open(
     Ok(store)
 }
 
-/// Writes the owner file of the store of that id.
+/// Writes the owner file of the store with this ID.
 pub(super) async fn claim(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Result<()> {
     match &document.credentials {
         Some(file) => Ok(bucket(document, file, id).await?.set_owner(cluster).await?),
@@ -39,7 +39,7 @@ pub(super) async fn claim(document: &StoreDocument, id: StoreId, cluster: Cluste
     }
 }
 
-/// The store of that id; a directory only for reading.
+/// Opens the store with this ID. A directory is opened read-only.
 async fn find(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
     if let Some(file) = &document.credentials {
         return Ok(Arc::new(bucket(document, file, id).await?));
@@ -52,7 +52,8 @@ async fn find(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
     Ok(Arc::new(found.await?))
 }
 
-/// `Corrupt`: a store is there, and must not pass for one that was carried away.
+/// The error for a store that is present but unusable. It is `Corrupt`, so that the store is not mistaken for an
+/// unplugged one.
 fn unusable(error: &StoreError, id: StoreId) -> Error {
     let hint = if error.is_outage() {
         format!("; {}", marker_hint(id))
@@ -88,13 +89,13 @@ fn expect<S: Store>(store: S, id: StoreId, path: &Path) -> Result<S> {
     .into())
 }
 
-/// The file system that a path is on.
+/// The device ID of the file system that holds `path`.
 pub(super) fn device(path: &Path) -> Option<u64> {
     path.metadata().ok().map(|metadata| metadata.dev())
 }
 
 impl Sites {
-    /// The id of the store that a document describes, which is made if it is new.
+    /// Returns the ID of the store that a document describes, and creates the store if it is new.
     pub(crate) async fn prepare(&self, document: &StoreDocument) -> Result<StoreId> {
         let (view, name) = (self.catalog.view(), &document.name);
         if primary_sites(&view)?.contains(&document.site) {
@@ -103,37 +104,37 @@ impl Sites {
                 document.site
             )));
         }
-        if let Some(known) = self
+        if let Some(existing) = self
             .replicas()
             .iter()
             .find(|replica| replica.document.name == *name)
         {
-            if (&known.document.location, &known.document.credentials)
+            if (&existing.document.location, &existing.document.credentials)
                 != (&document.location, &document.credentials)
             {
-                find(document, known.id).await.map_err(|error| {
+                find(document, existing.id).await.map_err(|error| {
                     invalid(format!(
                         "{error}. To create a new store there, first run: holdfastctl delete store {name}"
                     ))
                 })?;
-                probe(document, known.id, known.cluster).await?;
+                probe(document, existing.id, existing.cluster).await?;
             }
             if let (Some(file), true) = (
                 &document.credentials,
                 document.object_lock
-                    && (!known.document.object_lock || known.document.location != document.location),
+                    && (!existing.document.object_lock || existing.document.location != document.location),
             ) {
                 let checked =
-                    async { Ok::<_, Error>(bucket(document, file, known.id).await?.check_locks().await?) };
+                    async { Ok::<_, Error>(bucket(document, file, existing.id).await?.check_locks().await?) };
                 checked.await.map_err(|error| invalid(error.to_string()))?;
             }
-            return Ok(known.id);
+            return Ok(existing.id);
         }
         let store = create_or_open(document).await?;
-        let conflict = |why: &str| {
+        let conflict = |reason: &str| {
             Error::refused(
                 ErrorKind::Conflict,
-                format!("{} {why}; choose an empty location", document.location),
+                format!("{} {reason}; choose an empty location", document.location),
             )
         };
         if store.id() == self.primary.id() {
@@ -151,7 +152,7 @@ impl Sites {
     }
 }
 
-/// Checks that recovery could read a bucket. A bucket of another cluster is not written to.
+/// Checks that an offline restore could read a bucket. A bucket of another cluster is not written to.
 async fn probe(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Result<()> {
     let Some(file) = &document.credentials else {
         return Ok(());
@@ -175,7 +176,8 @@ async fn create_or_open(document: &StoreDocument) -> Result<Arc<dyn Store>> {
             document.object_lock,
         )
         .await;
-        // Whoever applies the document is told at once, and does not try again.
+        // Report the error as invalid input, so that the client that applies the document shows it at once and does not
+        // retry.
         return Ok(Arc::new(store.map_err(|error| invalid(error.to_string()))?));
     }
     let (path, is_removable) = (PathBuf::from(&document.location), document.removable);
@@ -183,14 +185,18 @@ async fn create_or_open(document: &StoreDocument) -> Result<Arc<dyn Store>> {
 }
 
 fn directory(path: &Path, is_removable: bool) -> Result<DirStore> {
-    let refused = |why: &str| invalid(format!("{}: {why}", path.display()));
-    let real = path.canonicalize().map_err(|error| {
+    let refused = |reason: &str| invalid(format!("{}: {reason}", path.display()));
+    let canonical = path.canonicalize().map_err(|error| {
         refused(&format!("{error}; mount the disk on the controller's host, and create this directory with the controller's user as its owner"))
     })?;
-    if real.ancestors().skip(1).any(|above| above.join(MARKER).exists()) {
+    if canonical
+        .ancestors()
+        .skip(1)
+        .any(|ancestor| ancestor.join(MARKER).exists())
+    {
         return Err(refused("it is inside another store"));
     }
-    if real.join(MARKER).exists() {
+    if canonical.join(MARKER).exists() {
         return Ok(DirStore::open_read_only(path)?);
     }
     if is_removable && device(path) == device(Path::new("/")) {

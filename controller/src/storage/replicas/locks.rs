@@ -1,5 +1,5 @@
-//! Locks in buckets. With `lock_for`, each object is locked as it is uploaded, and all locks are renewed at half time. The catalog
-//! records a date only after every lock was read back.
+//! Object locks in buckets. With `lock_for`, each object is locked when it is uploaded, and all locks are renewed when
+//! half of the period has passed. The catalog records a lock date only after every lock has been read back.
 
 use super::{
     Sites, TRANSFERS, blocking,
@@ -21,12 +21,13 @@ use std::{
     time::Duration,
 };
 
-/// How often the catalog is asked whether a renewal is due; also the first backoff.
+/// Interval between checks whether a renewal is due; also the initial backoff.
 const POLL: Duration = Duration::from_secs(2);
 /// Longest backoff after a failed renewal.
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
-/// Renews the locks of one store, apart from its reconciler: they must not lapse because copying is stuck.
+/// Renews the locks of one store. It runs separately from the reconciler, so that locks do not expire when copying is
+/// stuck.
 pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
     if !replica.document.object_lock {
         return;
@@ -53,7 +54,8 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
 }
 
 impl Sites {
-    /// Reads the locks of the oldest root and of protected ones: a bucket that was copied to another service has lost them all.
+    /// Spot-checks the locks of the oldest root and of protected roots. A bucket that was copied to another service has
+    /// lost all its locks.
     async fn sample_locks(&self, replica: &Arc<Replica>) -> Result<()> {
         let (view, listed) = (self.catalog.view(), Arc::clone(replica));
         let roots = blocking(move || objects::roots(&view, |root| listed.has(root))).await?;
@@ -89,8 +91,8 @@ impl Sites {
         let Some(period) = replica.document.lock_period() else {
             return Ok(());
         };
-        let (view, began) = (self.catalog.view(), self.catalog.now());
-        let is_fresh = |until| (began + period / 2..=began + period).contains(&until);
+        let (view, started_at) = (self.catalog.view(), self.catalog.now());
+        let is_fresh = |until| (started_at + period / 2..=started_at + period).contains(&until);
         let Some(record) = replica
             .record(&view)?
             .filter(|record| !is_fresh(record.locked_until))
@@ -99,26 +101,26 @@ impl Sites {
         };
         let locker = Locker::open(self, replica, &*self.attach(replica).await?).await?;
         let mut objects = blocking(move || objects::all(&view, |_| true)).await?;
-        // Also those that a delete marker hides.
+        // This includes objects that a delete marker hides.
         objects.retain(|object| locker.bucket.version_count(&object.name()) > 0);
-        // By the service's clock: a controller that is years ahead would set locks that nobody can lift.
+        // Use the service's clock: a controller whose clock is years ahead would set locks that cannot be lifted.
         locker.lock(objects, locker.bucket.now() + period).await?;
         self.note(ReplicaChange::Locked {
             id: replica.id,
             document: record.document,
-            until: began + period,
+            until: started_at + period,
         })
         .await
     }
 }
 
-/// The versions of a bucket's objects, as of one listing.
+/// Locks object versions in a bucket, based on one listing of its versions.
 pub(super) struct Locker<'a> {
     sites: &'a Sites,
     replica: &'a Replica,
     bucket: BucketStore,
     catalog_copies: Vec<ObjectName>,
-    /// Everything was locked at its upload, so that nobody could have replaced it.
+    /// Whether every object was locked at upload, so that none can have been replaced.
     is_renewal: bool,
 }
 
@@ -138,28 +140,28 @@ impl<'a> Locker<'a> {
         })
     }
 
-    /// Locks these objects, their vaults' keys, the marker and the catalog's copies. A damaged object is an error, after all others
-    /// were locked.
+    /// Locks these objects, their vaults' keys, the store marker and the catalog backups. A damaged object causes an
+    /// error, but only after all others are locked.
     pub async fn lock(&self, objects: Vec<Object>, until: UnixMillis) -> Result<()> {
         self.bucket.lock(None, until).await?;
         let without_key = self.lock_keys(&objects, until).await?;
         let mut damaged = without_key.map(|vault| format!("a key object of vault {vault}"));
-        // No restore depends on these.
+        // No restore depends on catalog backups, so a damaged one is ignored.
         for name in &self.catalog_copies {
             self.lock_genuine(name, catalog_copy::COPY_MAX, catalog_copy::is_whole, until)
                 .await?;
         }
         let mut locks = stream::iter(objects)
             .map(|object| async move {
-                let (name, is_whole) = (object.name(), |bytes: &[u8]| object.is_whole(bytes));
+                let (name, is_intact) = (object.name(), |bytes: &[u8]| object.is_whole(bytes));
                 (
                     object,
-                    self.lock_genuine(&name, limits::PACK_MAX, is_whole, until).await,
+                    self.lock_genuine(&name, limits::PACK_MAX, is_intact, until).await,
                 )
             })
             .buffer_unordered(TRANSFERS);
-        while let Some((object, is_whole)) = locks.next().await {
-            if !is_whole? {
+        while let Some((object, is_intact)) = locks.next().await {
+            if !is_intact? {
                 self.replica.state.lock().note_damage(object.kind);
                 damaged = Some(object.name().to_string());
             }
@@ -167,9 +169,9 @@ impl<'a> Locker<'a> {
         if damaged.is_none() {
             self.replica.state.lock().read_and_locked = HashSet::new();
         }
-        damaged.map_or(Ok(()), |what| {
+        damaged.map_or(Ok(()), |object_name| {
             Err(Error::corrupt(
-                format!("{what} in store {}", self.replica.document.name),
+                format!("{object_name} in store {}", self.replica.document.name),
                 "it was not locked; `holdfastctl verify --read-data` copies it again",
             ))
         })
@@ -184,7 +186,7 @@ impl<'a> Locker<'a> {
             && self.bucket.lock_end(&name).await? >= Some(until))
     }
 
-    /// Locks the keys of these objects' vaults, and returns a vault that lacks one.
+    /// Locks the keys of these objects' vaults. Returns a vault for which a key is missing, if there is one.
     async fn lock_keys(&self, objects: &[Object], until: UnixMillis) -> Result<Option<VaultId>> {
         let mut wanted: HashMap<_, _> = objects.iter().map(|object| (object.vault, Vec::new())).collect();
         for (vault, keys) in &mut wanted {
@@ -210,7 +212,8 @@ impl<'a> Locker<'a> {
             .find_map(|(vault, keys)| (!keys.is_empty()).then_some(vault)))
     }
 
-    /// False where no version is genuine. A renewal does not read an only version again: downloads cost money.
+    /// Locks the genuine version of an object; returns `false` if there is none. A renewal does not reread an object
+    /// that has only one version, because downloads cost money.
     async fn lock_genuine(
         &self,
         name: &ObjectName,

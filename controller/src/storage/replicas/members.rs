@@ -1,4 +1,5 @@
-//! `after` for the sites of cluster members. Such a site counts only while one of its members is in sync.
+//! Implements a policy's `after` setting for the sites of cluster members. Such a site counts only while one of its
+//! members is in sync.
 
 use super::{
     Sites,
@@ -31,7 +32,7 @@ impl Sites {
         };
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            // Read first: the entry that ends this state also records which members lack the root.
+            // Read this first: the entry that clears the pending root also records which members lack it.
             let is_stored = view.pending_root(root)?.is_none();
             let Some(site) = lacking_site(&view, &policy, is_stored)? else {
                 return Ok(());

@@ -1,13 +1,17 @@
-//! One controller at a time deletes from a secondary store. Two that share vaults would each delete packs that the other needs.
+//! Ownership of secondary stores. Only one controller at a time may delete from a store, because two that share vaults
+//! would each delete packs that the other needs.
 //!
-//! A rebuilt cluster has another ID, and leaves the store alone until an operator claims it. A clone has the same ID, and is
-//! detected by the stamp in the owner file. Each stamp is recorded in the catalog first, so a new leader recognises the stamps of its
-//! predecessors. A controller writes a stamp before it first uses a store and before it deletes there.
+//! A rebuilt cluster has a different ID, and does not touch the store until an operator claims it. A clone has the same
+//! ID, and is detected by the stamp in the owner file. Each stamp is recorded in the catalog first, so a new leader
+//! recognises the stamps of its predecessors. A controller writes a stamp before it first uses a store and before it
+//! deletes there.
 //!
-//! The high bits of a stamp hold the cluster's generation. Controllers that a forced failover has replaced leave the store alone.
+//! The high bits of a stamp hold the cluster's generation. Controllers that a forced failover has replaced do not touch
+//! the store.
 //!
-//! **Architecture invariant.** After any change of the owner file by another writer, the file is stamped and then the store is
-//! listed, before anything counts as copied. The stamp stops the other writer, which checks the file before each deletion.
+//! **Architecture invariant.** After any change of the owner file by another writer, the file is stamped and then the
+//! store is listed, before anything counts as copied. The stamp stops the other writer, which checks the file before
+//! each deletion.
 
 use super::{Sites, location, placement::primary_sites, replica::Replica};
 use crate::{
@@ -40,17 +44,17 @@ fn cluster_generation(owner: Owner) -> Option<u64> {
 impl Sites {
     /// Whether this cluster, in its current generation, may write and delete.
     fn is_admitted(&self, replica: &Replica, owner: Owner) -> Result<bool> {
-        let own = split::generation(&self.catalog.view())?;
-        Ok(owner.admits(replica.cluster) && cluster_generation(owner) <= Some(own))
+        let own_generation = split::generation(&self.catalog.view())?;
+        Ok(owner.admits(replica.cluster) && cluster_generation(owner) <= Some(own_generation))
     }
 
     /// Fails unless this cluster owns the store. If the owner file has changed, the store's epoch ends and it must be listed again.
     pub(super) async fn check_owner(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
-        let _alone = replica.maintenance.lock().await;
+        let _guard = replica.maintenance.lock().await;
         self.check_owner_locked(replica, store).await
     }
 
-    /// The same for a caller that holds [`Replica::maintenance`].
+    /// Like `check_owner`, for a caller that holds [`Replica::maintenance`].
     pub(super) async fn check_owner_locked(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
         let asked_at = self.catalog.now();
         let (owner, name) = (store.owner().await?, &replica.document.name);
@@ -66,7 +70,7 @@ impl Sites {
             state.invalidate();
         }
         if !is_admitted {
-            let why = match owner {
+            let reason = match owner {
                 _ if owner.admits(replica.cluster) => {
                     "a forced failover has given the store to a newer generation of this cluster".into()
                 }
@@ -76,7 +80,7 @@ impl Sites {
                 Owner::Nobody | Owner::Damaged => "the owner file is corrupt".into(),
             };
             let text = format!(
-                "{why}, so copying and deletion are disabled; if no other cluster should use the store, run `holdfastctl store claim {name}`"
+                "{reason}, so copying and deletion are disabled; if no other cluster should use the store, run `holdfastctl store claim {name}`"
             );
             return Err(Error::refused(ErrorKind::Conflict, text));
         }
@@ -106,7 +110,7 @@ impl Sites {
 
     /// Writes a new stamp, by which every clone of this controller notices that the store is in use.
     pub(super) async fn stamp(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
-        let _alone = replica.maintenance.lock().await;
+        let _guard = replica.maintenance.lock().await;
         self.check_owner_locked(replica, store).await?;
         let owner = replica.state.lock().owner.unwrap_or(Owner::Nobody);
         self.write_stamp(replica, store, owner).await
@@ -150,7 +154,7 @@ impl Sites {
             location::claim(&replica.document, replica.id, replica.cluster).await?;
             replica.close().await;
         } else if let Err(error) = self.check_owner(&replica, &*store).await {
-            // Called so that the claim also covers a clone that has not been noticed yet.
+            // The check runs so that the claim also covers a clone that has not been noticed yet.
             tracing::warn!(store = %name, %error, "cannot check the owner file before claiming the store");
         }
         let command = Command::Replica(ReplicaChange::Claim { name: name.clone() });
@@ -166,7 +170,8 @@ impl Sites {
         })
     }
 
-    /// Opens the secondary store with that ID for reading, whoever owns it. None for the primary store.
+    /// Opens the secondary store with this ID for reading, regardless of its owner. Returns `None` for the primary
+    /// store.
     pub(crate) async fn open_for_import(&self, id: StoreId) -> Result<Option<Arc<dyn Store>>> {
         if id == self.primary.id() {
             return Ok(None);
@@ -180,7 +185,7 @@ impl Sites {
         }
     }
 
-    /// Has a store listed again, because the catalog now knows more of its contents.
+    /// Forces a new listing of a store, because the catalog now knows more of its contents.
     pub(crate) fn relist(&self, id: StoreId) {
         for replica in self.replicas().iter().filter(|replica| replica.id == id) {
             replica.state.lock().invalidate();
@@ -195,7 +200,7 @@ impl Sites {
             name, id, document, ..
         } in old
         {
-            // Nobody signed the catalog's copy.
+            // A catalog backup is not signed, so its documents must be validated.
             let is_valid = serde_json::from_str::<StoreDocument>(&document).is_ok_and(|store| {
                 store.check().is_ok() && store.name == name && !primary.contains(&store.site)
             });

@@ -1,4 +1,5 @@
-//! Which sites are to hold what. Sources of one vault share packs, so that a site that one of them names holds the whole vault.
+//! Derives from the policies which sites must hold which vaults. The sources of a vault share packs, so a site that one
+//! of them names holds the entire vault.
 
 use super::Sites;
 use crate::{
@@ -11,16 +12,16 @@ use holdfast_core::{Name, SourceRef, VaultId};
 use holdfast_policy::{Policy, Priority};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What policies want of one site.
+/// The requirements that policies place on one site.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Demand {
-    /// Its vaults, each with the shortest lag that a policy tolerates.
+    /// The site's vaults, each with the strictest lag limit of any policy.
     pub vaults: BTreeMap<VaultId, u64>,
-    /// Sources that wait while it is away.
+    /// Sources whose acknowledgements wait while the site is offline.
     pub waiting: BTreeSet<SourceRef>,
 }
 
-/// What policies want of each further site.
+/// The requirements that policies place on each site of secondary stores.
 #[derive(Debug, Default)]
 pub(crate) struct Placement {
     pub sites: BTreeMap<Name, Demand>,
@@ -52,11 +53,11 @@ impl Placement {
                         .entry((site.clone(), vault))
                         .or_insert(policy.priority);
                     *priority = policy.priority.min(*priority);
-                    let demand = placement.sites.entry(site.clone()).or_default();
-                    let lag = demand.vaults.entry(vault).or_insert(u64::MAX);
+                    let requirements = placement.sites.entry(site.clone()).or_default();
+                    let lag = requirements.vaults.entry(vault).or_insert(u64::MAX);
                     *lag = policy.max_lag_ms().min(*lag);
                     if policy.after.contains(site) && policy.on_unavailable.is_wait() {
-                        demand.waiting.insert(source.clone());
+                        requirements.waiting.insert(source.clone());
                     }
                 }
             }
@@ -99,7 +100,7 @@ pub(super) fn primary_sites(view: &CatalogView) -> Result<BTreeSet<Name>> {
     Ok(view.stores()?.into_iter().map(|store| store.site).collect())
 }
 
-/// The policy of a source, if somebody applied it: the built-in one names no site.
+/// The policy of a source, if an operator applied one. The built-in policy names no site.
 pub(super) fn policy_of(view: &CatalogView, source: &SourceRef) -> Result<Option<Policy>> {
     let Some(plan) = view.source_plan(source)? else {
         return Ok(None);

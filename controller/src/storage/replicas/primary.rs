@@ -1,5 +1,6 @@
-//! The primary store as the rest of the controller sees it: what cannot be read there is read from a copy and put back. Listings and
-//! lengths are the store's own, and without further stores so is everything.
+//! The primary store as the rest of the controller sees it. An object that cannot be read there is read from a
+//! secondary store and repaired. Listings and lengths always come from the primary store itself. Without secondary
+//! stores, every call is passed through.
 
 use super::{Sites, objects::Object};
 use async_trait::async_trait;
@@ -8,9 +9,11 @@ use holdfast_core::StoreId;
 use holdfast_store::{Area, Listed, ObjectName, Space, Store, StoreError, Upload};
 use std::{path::Path, sync::Arc};
 
+/// A `Store` that wraps the primary store and falls back to secondary stores.
 pub(super) struct Primary(pub Arc<Sites>);
 
 impl Primary {
+    /// Reads an intact copy of an object from any store. Returns `None` if that fails or there are no secondary stores.
     async fn whole(&self, name: &ObjectName) -> Option<Bytes> {
         if !self.0.has_replicas() {
             return None;
@@ -19,6 +22,7 @@ impl Primary {
         self.0.read_whole(object).await.ok()?
     }
 
+    /// Reads a range from the secondary store that serves an object which could not be repaired.
     async fn bypass(&self, name: &ObjectName, offset: u64, len: usize) -> Option<Bytes> {
         let replica = {
             let bypassed = self.0.bypassed.lock();

@@ -1,5 +1,6 @@
-//! Protects a snapshot by locking all that its vault has at this moment. Locked versions outlive the deletion of their names, so that
-//! they restore the snapshot whatever garbage collection rewrites later, and no lock has to be renewed.
+//! Protects a snapshot by locking every object that its vault currently has. Locked versions outlive the deletion of
+//! their names. The snapshot therefore stays restorable even if garbage collection later rewrites packs, and no lock
+//! needs renewal.
 
 use super::{
     DAY_MS, Placement, Sites, blocking,
@@ -20,11 +21,11 @@ use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId};
 use holdfast_proto::v1;
 use std::sync::Arc;
 
-/// A longer lock is taken for a mistyped year: it could never be lifted.
+/// A longer lock is assumed to be a mistyped year, and it could never be lifted.
 const YEARS_MAX: u64 = 30;
 
 impl Sites {
-    /// Tells what would be locked, and locks it when somebody confirms.
+    /// Reports what would be locked, and locks it if `confirmed_by` is set.
     pub(crate) async fn protect(
         &self,
         id: SnapshotId,
@@ -48,7 +49,7 @@ impl Sites {
             )));
         }
         let objects = blocking(move || objects::all(&view, |object| object.vault == vault)).await?;
-        let answer = v1::ProtectSnapshotResponse {
+        let response = v1::ProtectSnapshotResponse {
             stores: replicas
                 .iter()
                 .map(|replica| replica.document.name.to_string())
@@ -56,14 +57,14 @@ impl Sites {
             bytes: objects.iter().map(|object| object.len).sum(),
         };
         let Some(actor) = confirmed_by else {
-            return Ok(answer);
+            return Ok(response);
         };
         for replica in &replicas {
             self.lock_vault(replica, vault, objects.clone(), until).await?;
         }
         let protected = Command::Replica(ReplicaChange::Protected { snapshot: id, until });
         self.catalog.propose(actor.clone(), None, protected).await?;
-        // Locks are checked again, which ends a warning about them.
+        // Trigger a new check of the locks, which clears any warning about them.
         self.reloaded.notify_one();
         let Snapshot { hold, hold_until, .. } = self.visible(id)?;
         if hold.is_empty() || (1..until).contains(&hold_until) {
@@ -84,7 +85,7 @@ impl Sites {
                 )
                 .await?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn visible(&self, id: SnapshotId) -> Result<Snapshot> {

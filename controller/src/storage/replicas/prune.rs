@@ -1,6 +1,8 @@
-//! Deletion in further stores. It follows tombstones of the catalog, and only while the store has all that replaced what was deleted
-//! and the primary store is sound. Deletions that gathered for more than a day wait for an operator: a disk that comes back may be
-//! wanted for just what was deleted.
+//! Deletion in secondary stores. It follows the catalog's tombstones, and runs only while the primary store is healthy
+//! and the secondary store has all data that replaces the deleted objects.
+//!
+//! Deletions that have been pending for more than a day need an operator's confirmation, because a disk may have been
+//! reconnected precisely to recover the deleted data.
 
 use super::{
     DAY_MS, Placement, Sites, blocking,
@@ -24,7 +26,7 @@ use holdfast_repo::{
 use holdfast_store::{ObjectKind, Store};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Snapshots and pages that are named to the operator.
+/// Maximum number of snapshots and pages that are listed for the operator.
 const LISTED_MAX: usize = 200;
 const BEHIND: &str = "the store lacks snapshots or packs that replace the deleted ones; let it catch up first. If it is too full for that, \
     add --make-room; it may then be unable to restore anything until it has caught up";
@@ -32,10 +34,10 @@ const UNSOUND: &str = "the primary store lacks data; see `holdfastctl verify`";
 const SPLIT: &str = "deletion is paused after a forced failover; see `holdfastctl status`";
 const CONTESTED: &str = "another controller has used the store; see `holdfastctl status`";
 
-/// What a store holds of its vaults, and the catalog does not.
+/// Objects of a store's vaults that the store holds but the catalog does not.
 #[derive(Default)]
 struct Surplus {
-    /// With the time of their tombstones; none where the catalog never knew them.
+    /// Each with the time of its tombstone; `None` if the catalog never knew the root.
     roots: Vec<(ObjectKind, Option<UnixMillis>)>,
     packs: Vec<(ObjectKind, u64)>,
 }
@@ -47,7 +49,7 @@ impl Surplus {
             (state.inventory.clone().unwrap_or_default(), state.early.clone())
         };
         let mut surplus = Self::default();
-        // Packs first: a root is forgotten before the packs below it are deleted.
+        // Scan packs first, because the catalog forgets a root before it deletes the packs that the root references.
         for (kind, len) in &inventory {
             if let ObjectKind::Pack(id) = kind
                 && view.pack_deleted_at(*id)?.is_some()
@@ -113,7 +115,7 @@ impl Sites {
                 store.delete(&kind.into()).await?;
                 replica.state.lock().remove(kind);
             }
-            // Again for a store that was too full, and for a clone that listed the store meanwhile.
+            // Stamp again, in case the store was too full before or a clone listed it in the meantime.
             self.announce_deletion(replica, store, is_confirmed).await?;
         }
         let mut state = replica.state.lock();
@@ -121,7 +123,7 @@ impl Sites {
         Ok(())
     }
 
-    /// Deletes what needs no confirmation; false when that has to be tried again.
+    /// Deletes surplus objects unless they need confirmation. Returns `false` if it must be retried later.
     pub(super) async fn follow_deletions(
         &self,
         replica: &Arc<Replica>,
@@ -141,8 +143,8 @@ impl Sites {
         Ok(true)
     }
 
-    /// Tells what waits to be deleted in a store, and deletes it when somebody confirms. With `makes_room` that does not wait for
-    /// the store to catch up, which a full one never would.
+    /// Reports the pending deletions in a store, and performs them if `confirmed_by` is set. With `makes_room`, it does
+    /// not wait for the store to catch up, which a full store never would.
     pub(crate) async fn prune(
         &self,
         name: &Name,
@@ -153,7 +155,7 @@ impl Sites {
         let store = self.attach(&replica).await?;
         let vaults = Placement::read(&self.catalog.read().await?)?.vaults(&replica.document.site);
         let surplus = self.surplus(&replica, &*store, &vaults).await?;
-        let mut answer = v1::PruneStoreResponse {
+        let mut response = v1::PruneStoreResponse {
             listed: Vec::new(),
             roots: surplus.roots.len() as u64,
             packs: surplus.packs.len() as u64,
@@ -165,7 +167,7 @@ impl Sites {
             } else {
                 " (not in the catalog; this may be the only copy)"
             };
-            answer.listed.push(describe(&*store, *kind).await + note);
+            response.listed.push(describe(&*store, *kind).await + note);
         }
         if let Some(actor) = confirmed_by {
             let obstacle = if self.is_contested(&replica)? {
@@ -177,17 +179,17 @@ impl Sites {
             } else {
                 self.obstacle(&replica, &*store, &vaults, &surplus).await?
             };
-            if let Some(why) = obstacle {
+            if let Some(reason) = obstacle {
                 return Err(Error::refused(
                     ErrorKind::Conflict,
-                    format!("cannot prune store {name}: {why}"),
+                    format!("cannot prune store {name}: {reason}"),
                 ));
             }
             let command = Command::Replica(ReplicaChange::Prune { name: name.clone() });
             self.catalog.propose(actor, None, command).await?;
             self.delete_surplus(&replica, &*store, surplus, true).await?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn surplus(
@@ -198,7 +200,7 @@ impl Sites {
     ) -> Result<Surplus> {
         let (view, replica, placed) = (self.catalog.view(), Arc::clone(replica), vaults.clone());
         let mut surplus = blocking(move || Surplus::find(&view, &replica, &placed)).await?;
-        // A vault that no policy places here any more gets no rewritten packs, so that it must keep the old ones.
+        // A vault that no policy places here any more receives no rewritten packs, so it must keep the old ones.
         for (kind, len) in std::mem::take(&mut surplus.packs) {
             let header = match store.get_range(&kind.into(), 0, HEADER_LEN).await {
                 Err(error) if error.is_outage() => return Err(error.into()),
@@ -211,7 +213,7 @@ impl Sites {
         Ok(surplus)
     }
 
-    /// Whether the primary store lists all that the catalog knows, and has no known damage.
+    /// Whether the primary store lists every object in the catalog, and has no known damage.
     async fn is_primary_sound(&self) -> Result<bool> {
         let view = self.catalog.view();
         if !view.damaged_packs(None)?.is_empty() {
@@ -224,13 +226,13 @@ impl Sites {
         let Ok(primary) = objects::list(&*self.primary).await else {
             return Ok(false);
         };
-        let is_lacking = move |object: &Object| object.is_below(&mark) && !object.is_in(&primary);
-        Ok(blocking(move || objects::all(&view, is_lacking))
+        let is_missing = move |object: &Object| object.is_below(&mark) && !object.is_in(&primary);
+        Ok(blocking(move || objects::all(&view, is_missing))
             .await?
             .is_empty())
     }
 
-    /// Why nothing may be deleted now.
+    /// Returns the reason why nothing may be deleted now, if there is one.
     async fn obstacle(
         &self,
         replica: &Arc<Replica>,
@@ -242,18 +244,19 @@ impl Sites {
         if Split::read(&view)?.is_some() {
             return Ok(Some(SPLIT));
         }
-        // What replaces a pack was registered before that was deleted.
-        let mut last = 0;
+        // The replacement of a pack was registered before the pack was deleted.
+        let mut last_deleted_index = 0;
         for (kind, _) in &surplus.packs {
             if let ObjectKind::Pack(id) = kind {
-                last = last.max(view.pack_deleted_at(*id)?.unwrap_or(0));
+                last_deleted_index = last_deleted_index.max(view.pack_deleted_at(*id)?.unwrap_or(0));
             }
         }
-        // What replaces a snapshot was finished before that was forgotten.
+        // The successor of a snapshot finished before the snapshot was forgotten.
         let now = view.catalog_time()?;
-        let forgotten = surplus.roots.iter().map(|(_, at)| at.unwrap_or(now)).max();
+        let last_forgotten_at = surplus.roots.iter().map(|(_, at)| at.unwrap_or(now)).max();
         let is_needed = move |object: &Object| {
-            object.index.is_some_and(|index| index <= last) || forgotten.is_some_and(|at| object.at <= at)
+            object.index.is_some_and(|index| index <= last_deleted_index)
+                || last_forgotten_at.is_some_and(|at| object.at <= at)
         };
         if self.missing(replica, vaults).await?.iter().any(is_needed) {
             return Ok(Some(BEHIND));
@@ -261,13 +264,17 @@ impl Sites {
         if !self.is_primary_sound().await? {
             return Ok(Some(UNSOUND));
         }
-        // The inventory may be a day old. This comes last, since listing a bucket costs money.
+        // The inventory may be a day old, so list the store again. This check comes last, because listing a bucket
+        // costs money.
         let listed = objects::list(store).await?;
         let (view, vaults) = (self.catalog.view(), vaults.clone());
-        let is_gone = move |object: &Object| {
+        let is_missing = move |object: &Object| {
             vaults.contains(&object.vault) && is_needed(object) && !object.is_in(&listed)
         };
-        if blocking(move || objects::all(&view, is_gone)).await?.is_empty() {
+        if blocking(move || objects::all(&view, is_missing))
+            .await?
+            .is_empty()
+        {
             return Ok(None);
         }
         replica.state.lock().listed_at = None;

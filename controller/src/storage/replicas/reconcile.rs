@@ -1,5 +1,5 @@
-//! The reconciler of one store: the difference between the catalog and the store's listing is its work, so that it needs no queue and
-//! goes on anywhere after a crash.
+//! The reconciler of one secondary store. It copies the difference between the catalog and the store's listing, so it
+//! needs no queue and can resume from any point after a crash.
 
 use super::{
     DAY_MS, Placement, Sites,
@@ -30,46 +30,47 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Time between rounds while the catalog does not change. A bucket gets no request in a round that has no work for it.
+/// Time between rounds while the catalog does not change. A round without work sends no request to a bucket.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often an idle bucket is checked, with one request.
 pub(super) const PROBE_INTERVAL_MS: u64 = 10 * 60 * 1000;
-/// How often that check also looks for the newest object.
+/// How often that check also verifies that the newest object is present.
 const ATTACH_INTERVAL_MS: u64 = 3600 * 1000;
-/// First and longest backoff after a failure.
+/// Initial and maximum backoff after a failure.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// First and longest wait after a failed deletion. Keys may lack that permission on purpose.
+/// Initial and maximum backoff after a failed deletion. The store's credentials may lack that permission on purpose.
 const PRUNE_BACKOFF_MS: (u64, u64) = (2000, DAY_MS);
-/// Shortest pause between rounds, and how much longer it is than reading the catalog took.
+/// The pause between rounds: its minimum, and its multiple of the time spent reading the catalog.
 const REST: (Duration, u32) = (Duration::from_millis(200), 10);
-/// How long one vault copies before the next one does, unless the pause between rounds would be longer.
+/// How long one vault copies before the next one's turn, unless the pause between rounds would be longer.
 const TURN: Duration = Duration::from_secs(5);
 
 struct Reconciler<'a> {
     sites: &'a Sites,
     replica: &'a Arc<Replica>,
     catalog_copies: PartialCopies,
-    /// Epoch and applied index of the last round that left nothing to do.
+    /// Epoch and applied index of the last round that left no work.
     done: Option<(u64, u64)>,
-    /// When a postponed catalog copy is due.
+    /// When a postponed catalog backup is due.
     copy_due_at: Option<UnixMillis>,
     progress: Progress,
-    /// Epoch and last deletion for which surplus objects were looked for.
+    /// Epoch and last deletion at the time of the last search for surplus objects.
     pruned: Option<(u64, u64)>,
     /// After a failed deletion: when to try again, and the backoff.
     prune_retry: Option<(UnixMillis, u64)>,
     scrub: Scrub,
     scan_time: Duration,
-    /// Keeps the connections of a store that is no directory. With the time at which it was last attached.
+    /// Keeps the connections to a bucket open. Includes the time at which it was last attached.
     connected: Option<(Arc<dyn Store>, UnixMillis)>,
 }
 
-/// Copying that spans several rounds of one epoch.
+/// The state of copying that spans several rounds of one epoch.
 #[derive(Default)]
 struct Progress {
     epoch: u64,
     backlogs: HashMap<VaultId, Backlog>,
-    /// A catalog copy, the index after it was made, and the vaults that have not finished a later backlog.
+    /// A prepared catalog backup, the applied index after it was made, and the vaults that have not yet finished a
+    /// later backlog.
     catalog_copy: Option<(Prepared, u64, BTreeSet<VaultId>)>,
     /// See [`Transfer::throttled`].
     idle_since: Option<Instant>,
@@ -97,15 +98,15 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
         let outcome = outcome.and(sites.record_damage(&replica).await);
         let suspects = std::mem::take(&mut *sites.suspects.lock());
         suspects.into_iter().for_each(|pack| verify.index.suspect(pack));
-        let (is_away, is_unreachable) = {
+        let (is_offline, is_unreachable) = {
             let state = replica.state.lock();
             (state.away.is_some(), state.is_unreachable())
         };
         let error = outcome
             .as_ref()
             .err()
-            .filter(|error| !is_away && error.kind() != ErrorKind::Interrupted);
-        if !is_away {
+            .filter(|error| !is_offline && error.kind() != ErrorKind::Interrupted);
+        if !is_offline {
             replica.state.lock().error = error.map(ToString::to_string);
         }
         if let Some(error) = error {
@@ -130,13 +131,13 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
         tokio::time::sleep(REST.0.max(scan_time * REST.1)).await;
         if outcome.is_err() {
             reconciler.connected = None;
-            let longest = match (is_directory, is_away) {
+            let max_backoff = match (is_directory, is_offline) {
                 (true, true) => POLL_INTERVAL,
                 // Backups may be waiting for an unreachable bucket. One that responds charges for each attempt.
                 (false, _) if !is_unreachable => Duration::from_millis(PROBE_INTERVAL_MS),
                 _ => BACKOFF.1,
             };
-            backoff = backoff.min(longest);
+            backoff = backoff.min(max_backoff);
             tokio::time::sleep(backoff).await;
             backoff *= 2;
             continue;
@@ -158,7 +159,7 @@ impl Reconciler<'_> {
         if self.is_idle_bucket().await? {
             return Ok(());
         }
-        // Not continued if the store cannot be attached.
+        // The progress is discarded if the store cannot be attached.
         let mut progress = std::mem::take(&mut self.progress);
         let transfer = Transfer::begin(self.sites, self.replica).await?;
         let transfer = transfer.throttled(progress.idle_since.unwrap_or_else(Instant::now));
@@ -185,7 +186,7 @@ impl Reconciler<'_> {
         self.scrub.step(self.sites, self.replica, &transfer).await
     }
 
-    /// The store's epoch and the catalog's index.
+    /// The store's epoch and the catalog's applied index.
     fn position(&self) -> (u64, u64) {
         let epoch = self.replica.state.lock().epoch;
         (epoch, self.sites.catalog.view().applied_index())
@@ -199,7 +200,7 @@ impl Reconciler<'_> {
             .any(|at| at <= self.sites.catalog.now())
     }
 
-    /// Whether this round needs nothing of a bucket but the periodic probe, which is made here.
+    /// Whether the store is a bucket with no work in this round. If so, the periodic probe is made here.
     async fn is_idle_bucket(&mut self) -> Result<bool> {
         let (Some((store, attached_at)), true) = (self.connected.clone(), self.done.is_some()) else {
             return Ok(false);
@@ -227,7 +228,7 @@ impl Reconciler<'_> {
 
     /// Whether [`Self::catch_up`] would do anything. Decided without a request to the store.
     async fn has_work(&mut self, epoch: u64) -> Result<bool> {
-        let (view, began, site) = (
+        let (view, started, site) = (
             self.sites.catalog.view(),
             Instant::now(),
             &self.replica.document.site,
@@ -250,13 +251,13 @@ impl Reconciler<'_> {
             || keys != key_count(&view)?
             || self.prune_target(epoch, last_deletion)?.is_some()
             || !self.sites.missing(self.replica, &vaults).await?.is_empty();
-        self.scan_time = began.elapsed();
+        self.scan_time = started.elapsed();
         Ok(has_work)
     }
 
     /// Gives each vault one turn. Returns whether the store now has everything that the catalog had when this call began.
     async fn catch_up(&mut self, transfer: &Transfer<'_>) -> Result<bool> {
-        let (view, began, epoch) = (self.sites.catalog.view(), Instant::now(), self.progress.epoch);
+        let (view, started, epoch) = (self.sites.catalog.view(), Instant::now(), self.progress.epoch);
         let placement = Placement::read(&view)?;
         let vaults = placement.vaults(&self.replica.document.site);
         let is_resumed = !self.progress.backlogs.is_empty();
@@ -266,34 +267,35 @@ impl Reconciler<'_> {
             return Ok(true);
         }
         let last_deletion = self.last_deletion(&vaults)?;
-        // Before the backlogs, so that it names nothing that the store lacks after them.
+        // Prepare the catalog backup before the backlogs, so that the store has everything it references once they are
+        // copied.
         if self.progress.catalog_copy.is_none() {
-            let (catalog, copies, occasion) = (
+            let (catalog, backups, occasion) = (
                 &self.sites.catalog,
                 &mut self.catalog_copies,
                 (epoch, last_deletion),
             );
-            copies.check(&transfer.store, epoch).await;
-            self.copy_due_at = copies.due_at(catalog, &vaults, occasion).await?;
+            backups.check(&transfer.store, epoch).await;
+            self.copy_due_at = backups.due_at(catalog, &vaults, occasion).await?;
             if self.copy_due_at.take_if(|at| *at <= catalog.now()).is_some() {
-                let copy = PartialCopies::prepare(catalog, &vaults, occasion).await?;
-                self.progress.catalog_copy = Some((copy, view.applied_index(), vaults.clone()));
+                let backup = PartialCopies::prepare(catalog, &vaults, occasion).await?;
+                self.progress.catalog_copy = Some((backup, view.applied_index(), vaults.clone()));
             }
         }
         self.plan(&vaults).await?;
-        self.scan_time = began.elapsed();
-        let lost = self.take_turns(transfer, &placement).await?;
+        self.scan_time = started.elapsed();
+        let has_lost_objects = self.take_turns(transfer, &placement).await?;
         let is_ready =
             |(_, _, waiting): &mut (Prepared, u64, BTreeSet<VaultId>)| waiting.is_disjoint(&vaults);
-        if let Some((copy, ..)) = self.progress.catalog_copy.take_if(is_ready) {
-            self.write_catalog_copy(transfer, copy).await?;
+        if let Some((backup, ..)) = self.progress.catalog_copy.take_if(is_ready) {
+            self.write_catalog_copy(transfer, backup).await?;
         }
         self.replica
             .state
             .lock()
             .early
             .retain(|kind| !matches!(Object::find(&view, *kind), Ok(Some(_))));
-        if lost {
+        if has_lost_objects {
             let text = "some objects have no intact copy in any store and cannot be copied; see `holdfastctl verify`";
             return Err(Error::refused(ErrorKind::Corrupt, text));
         }
@@ -306,9 +308,9 @@ impl Reconciler<'_> {
 
     /// Starts a backlog for each vault that has none.
     async fn plan(&mut self, vaults: &BTreeSet<VaultId>) -> Result<()> {
-        let (view, mut fresh) = (self.sites.catalog.view(), BTreeSet::new());
+        let (view, mut needs_backlog) = (self.sites.catalog.view(), BTreeSet::new());
         for vault in vaults {
-            // A collection may have replaced the packs of an earlier backlog.
+            // Garbage collection may have replaced the packs of an earlier backlog.
             let loss = view.vault_use(*vault)?.last_loss_index;
             if self
                 .progress
@@ -316,29 +318,29 @@ impl Reconciler<'_> {
                 .get(vault)
                 .is_none_or(|backlog| backlog.as_of < loss)
             {
-                fresh.insert(*vault);
+                needs_backlog.insert(*vault);
             }
         }
         let mark = Watermark {
             time: view.catalog_time()?,
             index: view.applied_index(),
         };
-        let missing = self.sites.missing(self.replica, &fresh).await?;
+        let missing = self.sites.missing(self.replica, &needs_backlog).await?;
         let as_of = view.applied_index();
         self.withdraw_marks(&missing).await?;
         let mut by_vault: HashMap<VaultId, Vec<Object>> = HashMap::new();
         for object in missing {
             by_vault.entry(object.vault).or_default().push(object);
         }
-        for vault in fresh {
+        for vault in needs_backlog {
             let backlog = Backlog::new(by_vault.remove(&vault).unwrap_or_default(), mark, as_of);
             self.progress.backlogs.insert(vault, backlog);
         }
         Ok(())
     }
 
-    /// The most urgent vault goes first, and among equals the smallest backlog.
-    /// Returns whether one ended with objects that are intact in no store.
+    /// Gives each backlog a turn: the most urgent vault first, and among equals the smallest backlog. Returns whether a
+    /// backlog finished with objects that have no intact copy in any store.
     async fn take_turns(&mut self, transfer: &Transfer<'_>, placement: &Placement) -> Result<bool> {
         let mut backlogs: Vec<_> = self.progress.backlogs.drain().collect();
         let replica = self.replica;
@@ -347,7 +349,7 @@ impl Reconciler<'_> {
         // Every vault has a backlog in every round, but most are empty.
         let highest = backlogs.iter().find(|(_, backlog)| backlog.bytes() > 0);
         let highest = highest.map(|(vault, _)| priority(*vault)).unwrap_or_default();
-        let (duration, mut lost, mut damage) = (TURN.max(self.scan_time * REST.1), false, None);
+        let (duration, mut has_lost_objects, mut damage) = (TURN.max(self.scan_time * REST.1), false, None);
         for (vault, mut backlog) in backlogs {
             match backlog
                 .take_turn(transfer, vault, priority(vault).turn(highest, duration))
@@ -362,25 +364,25 @@ impl Reconciler<'_> {
                     {
                         waiting.remove(&vault);
                     }
-                    lost |= backlog.has_lost_objects;
+                    has_lost_objects |= backlog.has_lost_objects;
                     if !backlog.has_lost_objects {
                         self.record(vault, backlog.mark).await?;
                     }
                 }
                 // The store may have lost objects, so the next round starts again.
                 Ok(true) => {}
-                // One vault's damage holds no other back.
+                // Damage in one vault does not block the others.
                 Err(error) if error.kind() == ErrorKind::Corrupt => damage = Some(error),
                 Err(error) => return Err(error),
             }
         }
-        damage.map_or(Ok(lost), Err)
+        damage.map_or(Ok(has_lost_objects), Err)
     }
 
-    async fn write_catalog_copy(&mut self, transfer: &Transfer<'_>, copy: Prepared) -> Result<()> {
+    async fn write_catalog_copy(&mut self, transfer: &Transfer<'_>, backup: Prepared) -> Result<()> {
         let (sites, store) = (self.sites, &transfer.store);
-        self.catalog_copies.write(&sites.catalog, store, copy).await?;
-        // A clone that was made before this copy must not delete the packs of its snapshots.
+        self.catalog_copies.write(&sites.catalog, store, backup).await?;
+        // Stamp the store, so that a clone made before this catalog backup does not delete the packs of its snapshots.
         match sites.stamp(self.replica, &**store).await {
             Err(Error::Store(error)) => {
                 tracing::warn!(store = %self.replica.document.name, %error, "cannot write the owner file");
@@ -397,7 +399,7 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// The next value of `pruned`, if deletions should be followed now.
+    /// The next value of `last_pruned`, if deletions should be applied now.
     fn prune_target(&self, epoch: u64, last_deletion: Option<u64>) -> Result<Option<(u64, u64)>> {
         let is_postponed = self
             .prune_retry
@@ -410,7 +412,7 @@ impl Reconciler<'_> {
             .filter(|target| self.pruned != Some(*target)))
     }
 
-    /// Follows the catalog's deletions. A store that refuses them still receives copies.
+    /// Applies the catalog's deletions to the store. A store that refuses them still receives copies.
     async fn prune(
         &mut self,
         transfer: &Transfer<'_>,
@@ -441,7 +443,7 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// Differs after a collection deleted something; none while one runs.
+    /// A value that changes whenever garbage collection deletes something; `None` while it is running.
     fn last_deletion(&self, vaults: &BTreeSet<VaultId>) -> Result<Option<u64>> {
         let view = self.sites.catalog.view();
         let mut last: u64 = view.record(&[keys::LAST_FORGOTTEN])?.unwrap_or(0);
@@ -451,7 +453,7 @@ impl Reconciler<'_> {
         Ok(view.gc_run()?.is_none().then_some(last))
     }
 
-    /// A watermark above something that is missing would understate the lag after a restart.
+    /// Withdraws watermarks that are above a missing object, because they would understate the lag after a restart.
     async fn withdraw_marks(&self, missing: &[Object]) -> Result<()> {
         let record = self.replica.record(&self.sites.catalog.view())?;
         for (vault, mark) in record.map(|record| record.marks).unwrap_or_default() {
@@ -471,7 +473,7 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// Records that the store has all of a vault up to a moment.
+    /// Records that the store has all of a vault's data up to `mark`.
     async fn record(&self, vault: VaultId, mark: Watermark) -> Result<()> {
         let view = self.sites.catalog.view();
         let before = self
@@ -479,7 +481,7 @@ impl Reconciler<'_> {
             .record(&view)?
             .and_then(|record| record.marks.get(&vault).copied());
         let written_at = self.replica.state.lock().written_at.get(&vault).copied();
-        // Not in every round: the entry itself begins the next one.
+        // Do not record a mark in every round, because the log entry itself triggers the next round.
         if before.is_none_or(|before| written_at.is_some_and(|at| at >= before.time)) {
             self.sites
                 .note(ReplicaChange::Mark {

@@ -1,4 +1,5 @@
-//! One further store: opened while it is used, and listed before anything is believed of it.
+//! The state of one secondary store. The store is open only while it is in use, and is listed before any assumption is
+//! made about its contents.
 
 use super::{
     DAY_MS, Sites, TRANSFERS, blocking, location,
@@ -25,13 +26,14 @@ use std::{
 };
 use tokio::{sync::Semaphore, time::Instant};
 
-/// A store that does not open within this time is away.
+/// A store that does not open within this time is considered offline.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
-/// The last user of a directory may hold its lock for a moment longer.
+/// Delay before opening is retried, because the last user of a directory may briefly still hold its lock.
 const LOCK_BACKOFF: Duration = Duration::from_millis(500);
-/// Damaged objects in one entry of the catalog.
+/// Maximum number of damaged objects in one log entry.
 const DAMAGE_BATCH: usize = 512;
 
+/// A secondary store, with its settings and its cached state.
 pub(super) struct Replica {
     pub id: StoreId,
     /// The cluster of this controller.
@@ -40,51 +42,51 @@ pub(super) struct Replica {
     pub state: Mutex<State>,
     pub locks: Locks,
     pub transfers: Semaphore,
-    /// Held while the store is listed, gets keys, or has its owner file checked or written.
+    /// Held while the store is listed, receives keys, or has its owner file checked or written.
     pub maintenance: Arc<tokio::sync::Mutex<()>>,
     /// When these settings took effect in this tenure.
     pub loaded_at: Instant,
-    /// Weak, so that a disk can be unmounted whenever nothing is copied.
+    /// A weak reference, so that a disk can be unmounted whenever nothing is being copied.
     store: Arc<tokio::sync::Mutex<Option<Weak<dyn Store>>>>,
 }
 
-/// What this process knows of a store.
+/// This process's knowledge of a secondary store.
 #[derive(Default)]
 pub(super) struct State {
-    /// None before the first listing.
+    /// The store's objects; `None` before the first listing.
     pub inventory: Option<Inventory>,
     pub bytes: u64,
-    /// None when it has to be listed before it is used.
+    /// When the store was last listed; `None` if it must be listed before it is used.
     pub listed_at: Option<UnixMillis>,
     /// The owner file under which the inventory is valid.
     pub owner: Option<Owner>,
-    /// When it last responded, by catalog time and by the monotonic clock.
+    /// When the store last responded, by catalog time and by the monotonic clock.
     pub contact: Option<(UnixMillis, Instant)>,
-    /// The newest object. A store without it was emptied, or set back to an older state.
+    /// The newest object. If it is missing, the store was emptied or rolled back.
     sentinel: Option<ObjectKind>,
-    /// Listed, but not whole.
+    /// Objects that are listed but damaged.
     pub damaged: HashSet<ObjectKind>,
-    /// Needed, but listed in an archive tier.
+    /// Objects that are needed but are in an archive tier.
     pub archived: HashSet<ObjectKind>,
-    /// Grows whenever objects may have been lost; the next three fields begin anew then.
+    /// Incremented whenever objects may have been lost. The next three fields are then reset.
     pub epoch: u64,
-    /// It has each vault's packs up to this entry.
+    /// For each vault, the log index up to which the store has all packs.
     pub cursors: HashMap<VaultId, u64>,
-    /// Sources of which it has all earlier roots.
+    /// Sources for which the store has all earlier roots.
     pub in_step: HashSet<SourceRef>,
-    /// It has this many key objects of the catalog.
+    /// Number of the catalog's key objects that the store has.
     pub keys: u64,
-    /// When each vault last got something.
+    /// When an object of each vault was last written.
     pub written_at: HashMap<VaultId, UnixMillis>,
-    /// It has all, the copy of the catalog too, but for what came since the reconciler last looked.
+    /// Whether the store had all data, including the catalog backup, at the reconciler's last round.
     pub is_settled: bool,
-    /// Roots that it got before the catalog did.
+    /// Roots that were written to the store before they were committed to the catalog.
     pub early: HashSet<ObjectKind>,
-    /// Why it cannot be reached.
+    /// Why the store is unavailable.
     pub away: Option<String>,
-    /// It counts as away because another cluster owns it; it can be read.
+    /// The store counts as unavailable because another cluster owns it. It can still be read.
     pub is_foreign: bool,
-    /// It counts as away although it is there: its marker cannot be read.
+    /// The store is present, but counts as unavailable because its marker cannot be read.
     pub is_unusable: bool,
     /// The newest root of each vault that the catalog has never known.
     pub newest_unknown: HashMap<VaultId, SnapshotId>,
@@ -92,16 +94,16 @@ pub(super) struct State {
     pub lock_error: Option<String>,
     /// Objects that an unfinished pass has read and locked, so that the next attempt does not download them again.
     pub read_and_locked: HashSet<ObjectKind>,
-    /// Why the reconciler's last round failed, of those in which it was there.
+    /// The error of the reconciler's last round in which the store was available.
     pub error: Option<String>,
     pub deletions_waiting: u64,
-    /// Why deleted data could not be removed there.
+    /// Why deleted data could not be removed from the store.
     pub prune_error: Option<String>,
-    /// Why old copies of the catalog could not be removed there.
+    /// Why old catalog backups could not be removed from the store.
     pub cleanup_error: Option<String>,
-    /// Its file system is that of the primary store.
+    /// Whether the store is on the same file system as the primary store.
     pub shares_disk: bool,
-    /// The last measured size and free space of its file system; none for a bucket.
+    /// The last measured size and free space of its file system; `None` for a bucket.
     pub space: Option<holdfast_store::Space>,
 }
 
@@ -129,7 +131,7 @@ impl State {
         self.contact = Some((now, Instant::now()));
     }
 
-    /// Requires a new listing, and voids the transfers that relied on the last one.
+    /// Forces a new listing, and invalidates the transfers that relied on the last one.
     pub fn invalidate(&mut self) {
         self.listed_at = None;
         self.next_epoch();
@@ -164,7 +166,7 @@ impl State {
 }
 
 impl Replica {
-    /// A store with the damage that the catalog has recorded of it.
+    /// Creates the state of a store, with the damage that the catalog has recorded for it.
     pub fn load(view: &CatalogView, id: StoreId, document: StoreDocument) -> Result<Self> {
         let meta = view
             .meta()?
@@ -189,7 +191,7 @@ impl Replica {
         }
     }
 
-    /// The same store with other settings. Its damage stays known: no listing would show it again.
+    /// The same store with new settings. Known damage is carried over, because a listing would not reveal it.
     pub fn with_document(&self, document: StoreDocument) -> Self {
         Self {
             // Transfers under the old settings may still write the owner file.
@@ -210,7 +212,7 @@ impl Replica {
         Ok(view.replicas()?.into_iter().find(|record| record.id == self.id))
     }
 
-    /// Reads an object. One that is not whole counts as missing from then on, so that it is copied again.
+    /// Reads an object. A damaged one counts as missing from then on, so that it is copied again.
     pub async fn examine(&self, store: &dyn Store, object: Object) -> Result<Content> {
         let is_expected = self.has(&object);
         let content = object.read(store).await?;
@@ -228,7 +230,7 @@ impl Replica {
         }
     }
 
-    /// The next user opens it anew.
+    /// Drops the cached handle, so that the next user opens the store again.
     pub async fn close(&self) {
         *self.store.lock().await = None;
     }
@@ -240,7 +242,7 @@ impl Replica {
                 return Ok(store);
             }
             let (document, id, cluster) = (self.document.clone(), self.id, self.cluster);
-            // The task keeps the lock: a file server that hangs costs one thread, not one for each attempt.
+            // The task holds the lock, so that a hanging file server blocks one thread rather than one per attempt.
             let task = tokio::spawn(async move {
                 let store = match location::open(&document, id, cluster).await {
                     Err(error) if error.kind() == ErrorKind::Conflict => {
@@ -281,7 +283,8 @@ fn recorded_damage(view: &CatalogView, id: StoreId) -> Result<HashSet<ObjectKind
 }
 
 impl Sites {
-    /// Records which objects of a store are damaged, since no listing after a restart would show that.
+    /// Records in the catalog which objects of a store are damaged, because a listing after a restart would not reveal
+    /// that.
     pub(super) async fn record_damage(&self, replica: &Replica) -> Result<()> {
         let view = self.catalog.view();
         let recorded = recorded_damage(&view, replica.id)?;
@@ -307,7 +310,7 @@ impl Sites {
         Ok(())
     }
 
-    /// Opens a store, and lists it if it was away, lacks its newest object, or was last listed a day ago.
+    /// Opens a store, and lists it if it was unavailable, lacks its newest object, or was last listed a day ago.
     pub(super) async fn attach(&self, replica: &Replica) -> Result<Arc<dyn Store>> {
         let store = replica.open().await?;
         self.refresh(replica, &*store)
@@ -317,15 +320,15 @@ impl Sites {
     }
 
     async fn refresh(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
-        let _alone = replica.maintenance.lock().await;
-        let owned = self.check_owner_locked(replica, store).await;
-        // That of another cluster is listed once: it may have later backups than the catalog.
-        let is_wanted = {
+        let _guard = replica.maintenance.lock().await;
+        let ownership = self.check_owner_locked(replica, store).await;
+        // A store of another cluster is listed once, because it may have later backups than the catalog.
+        let may_list = {
             let state = replica.state.lock();
-            owned.is_ok() || (state.is_foreign && state.inventory.is_none())
+            ownership.is_ok() || (state.is_foreign && state.inventory.is_none())
         };
-        if !is_wanted {
-            return owned;
+        if !may_list {
+            return ownership;
         }
 
         let now = self.catalog.now();
@@ -347,20 +350,20 @@ impl Sites {
         }
         let ((inventory, mut archived), view) =
             (objects::list_with_archived(store).await?, self.catalog.view());
-        let places = [store, &*self.primary].map(|store| store.directory().map(Path::to_owned));
+        let directories = [store, &*self.primary].map(|store| store.directory().map(Path::to_owned));
         let (unknown, mut inventory, archived, sentinel, shares_disk) = blocking(move || {
             archived.retain(|kind| !matches!(Object::find(&view, *kind), Ok(None)));
             let newest = objects::roots(&view, |root| root.is_in(&inventory))?
                 .into_iter()
                 .max_by_key(|root| root.at);
             let sentinel = newest.map(|root| root.kind).or(inventory.keys().next().copied());
-            let [own, primary] = places.map(|place| location::device(&place?));
+            let [own_device, primary_device] = directories.map(|directory| location::device(&directory?));
             Ok((
                 objects::newest_unknown(&view, &inventory)?,
                 inventory,
                 archived,
                 sentinel,
-                own.is_some() && own == primary,
+                own_device.is_some() && own_device == primary_device,
             ))
         })
         .await?;
@@ -370,7 +373,7 @@ impl Sites {
         state.inventory = Some(inventory);
         state.archived = archived;
         state.newest_unknown = unknown;
-        owned?;
+        ownership?;
         (state.listed_at, state.sentinel, state.away, state.is_unusable) = (Some(now), sentinel, None, false);
         state.shares_disk = shares_disk;
         state.next_epoch();

@@ -1,4 +1,5 @@
-//! What each further store lacks. It is counted from the catalog whenever somebody asks, so that a reconciler that hangs hides nothing.
+//! Reports the state of each secondary store and the objects that it lacks. They are counted from the catalog on every
+//! request, so that a stuck reconciler cannot hide a problem.
 
 use super::{
     DAY_MS, Placement, Sites, blocking,
@@ -23,33 +24,34 @@ use std::{
 /// A store that has not responded for this long is reported as offline, even if no request has failed yet.
 const SILENCE_MAX: Duration = Duration::from_secs(3600);
 
-/// The state of one further store.
+/// The state of one secondary store.
 pub(crate) struct ReplicaReport {
     pub document: StoreDocument,
     pub status: v1::CopyStatus,
-    /// For each of its vaults, the age in milliseconds of the oldest thing that it lacks.
+    /// For each of the store's vaults, the age in milliseconds of the oldest missing object.
     pub lags: BTreeMap<VaultId, u64>,
-    /// Snapshots and pages that it lacks.
+    /// Snapshots and pages that the store lacks.
     pub missing_roots: HashSet<ObjectKind>,
     pub is_away: bool,
-    /// It is there, belongs to this cluster, and was listed.
+    /// Whether the store is available, belongs to this cluster, and has been listed.
     pub is_listed: bool,
-    /// Why copying failed when it was last there.
+    /// Why copying failed when the store was last available.
     pub last_failure: Option<String>,
-    /// Why its locks are not renewed.
+    /// Why the store's locks are not being renewed.
     pub lock_error: Option<String>,
-    /// Its file system is that of the primary store.
+    /// Whether the store is on the same file system as the primary store.
     pub shares_disk: bool,
-    /// Since when a clone of this controller is known to have used it; 0 if none has.
+    /// Since when a clone of this controller is known to have used the store; 0 if none has.
     pub contested_at: UnixMillis,
     /// Whether its last listing had snapshots or WAL pages that the catalog lacks.
     pub has_unknown_roots: bool,
-    /// Why the last deletion there failed.
+    /// Why the last deletion in the store failed.
     pub delete_error: Option<String>,
 }
 
 impl Sites {
-    /// What a store lacks of these vaults: by its listing, or, where it was not seen since the start, by its watermarks.
+    /// The objects of these vaults that a store lacks. It uses the store's listing, or its watermarks if it has not
+    /// been listed since the start.
     pub(super) async fn missing(
         &self,
         replica: &Arc<Replica>,
@@ -87,15 +89,15 @@ impl Sites {
     pub(crate) fn newest_unknown(
         &self,
         vault: VaultId,
-        of_primary: &BTreeMap<VaultId, SnapshotId>,
+        in_primary: &BTreeMap<VaultId, SnapshotId>,
     ) -> Vec<(String, SnapshotId)> {
         let primary = self.primary.directory().map(|path| path.display().to_string());
-        let further = self.replicas().into_iter().filter_map(|replica| {
+        let secondary = self.replicas().into_iter().filter_map(|replica| {
             let id = *replica.state.lock().newest_unknown.get(&vault)?;
             Some((replica.document.location.clone(), id))
         });
-        further
-            .chain(primary.zip(of_primary.get(&vault).copied()))
+        secondary
+            .chain(primary.zip(in_primary.get(&vault).copied()))
             .collect()
     }
 
@@ -119,11 +121,11 @@ impl Sites {
                 .contact
                 .is_none_or(|(at, _)| now.abs_diff(at) > 2 * PROBE_INTERVAL_MS);
             let archived = (!state.archived.is_empty()).then(|| describe_archived(state.archived.len()));
-            let (word, error) = match (&state.away, state.error.as_ref().or(archived.as_ref())) {
-                (Some(why), _) if state.is_foreign => ("foreign", why.as_str()),
-                (Some(why), _) if state.is_unusable => ("failing", why.as_str()),
-                (Some(why), _) => ("away", why.as_str()),
-                (None, Some(why)) => ("failing", why.as_str()),
+            let (state_name, error) = match (&state.away, state.error.as_ref().or(archived.as_ref())) {
+                (Some(reason), _) if state.is_foreign => ("foreign", reason.as_str()),
+                (Some(reason), _) if state.is_unusable => ("failing", reason.as_str()),
+                (Some(reason), _) => ("away", reason.as_str()),
+                (None, Some(reason)) => ("failing", reason.as_str()),
                 // A throttled copy can be silent for long; its lag is reported instead.
                 _ if is_silent && missing.is_empty() => {
                     ("away", "the store has not responded for over an hour")
@@ -153,7 +155,7 @@ impl Sites {
                 site: document.site.to_string(),
                 location: document.location.clone(),
                 document: record.document,
-                state: word.into(),
+                state: state_name.into(),
                 error: error.into(),
                 missing_objects: missing.len() as u64,
                 missing_bytes,
@@ -192,17 +194,22 @@ impl Sites {
 /// When a store that receives these vaults will be full; 0 without a forecast. It is assumed to grow like the primary store,
 /// in proportion to its share of the data.
 fn full_at(view: &CatalogView, vaults: &BTreeSet<VaultId>, free: u64, now: UnixMillis) -> Result<UnixMillis> {
-    let (mut own, mut all) = (0, 0);
+    let (mut placed_bytes, mut total_bytes) = (0, 0);
     for vault in view.vaults()? {
         let bytes = u128::from(view.vault_use(vault.id)?.bytes);
-        all += bytes;
-        own += if vaults.contains(&vault.id) { bytes } else { 0 };
+        total_bytes += bytes;
+        placed_bytes += if vaults.contains(&vault.id) { bytes } else { 0 };
     }
-    let Some(scaled) = u128::from(free).saturating_mul(all).checked_div(own) else {
+    let Some(scaled) = u128::from(free)
+        .saturating_mul(total_bytes)
+        .checked_div(placed_bytes)
+    else {
         return Ok(0);
     };
-    let left = view.room(u64::try_from(scaled).unwrap_or(u64::MAX), now)?;
-    Ok(left.and_then(|left| now.checked_add(left)).unwrap_or(0))
+    let time_left = view.room(u64::try_from(scaled).unwrap_or(u64::MAX), now)?;
+    Ok(time_left
+        .and_then(|time_left| now.checked_add(time_left))
+        .unwrap_or(0))
 }
 
 pub(super) fn describe_archived(count: usize) -> String {

@@ -1,4 +1,4 @@
-//! The rule 3-2-1-1-0, judged from what is known: what is not known is not met.
+//! Evaluates the 3-2-1-1-0 backup rule. A part of the rule counts as met only if there is evidence for it.
 
 use super::{Placement, ReplicaReport};
 use crate::{
@@ -9,7 +9,7 @@ use holdfast_core::{UnixMillis, limits};
 use holdfast_proto::v1;
 use holdfast_store::ObjectKind;
 
-/// The parts with what meets them, the cheapest step first.
+/// The parts of the rule, each with the step that would meet it. The cheapest step comes first.
 const PARTS: [(&str, &str); 5] = [
     (
         "0 errors",
@@ -33,12 +33,12 @@ const PARTS: [(&str, &str); 5] = [
     ),
 ];
 
-/// Each part over all sources; none while there is no source.
+/// Evaluates each part of the rule across all sources. The result is empty if there is no source.
 pub(crate) fn judge(
     view: &CatalogView,
     placement: &Placement,
     stores: &[ReplicaReport],
-    is_primary_sound: bool,
+    is_primary_healthy: bool,
     now: UnixMillis,
 ) -> Result<Vec<v1::RulePart>> {
     let mut sources: Vec<Source> = view.all(&[keys::SOURCE])?;
@@ -60,10 +60,10 @@ pub(crate) fn judge(
         }
         // A source without snapshots has no test restore.
         let is_tested = source.is_journal_only() || source.is_tested(now);
-        // The data on its host is the first.
-        let count = 1 + usize::from(is_primary_sound) + copies.len();
+        // The original data on the source's host counts as the first copy.
+        let count = 1 + usize::from(is_primary_healthy) + copies.len();
         let shortfalls = [
-            if is_primary_sound {
+            if is_primary_healthy {
                 "recent test restore"
             } else {
                 "intact primary store"
@@ -75,13 +75,13 @@ pub(crate) fn judge(
             "offsite copy".into(),
         ];
         let met = [
-            is_tested && is_primary_sound,
+            is_tested && is_primary_healthy,
             count >= 3,
             copies.iter().any(|store| store.document.is_other_medium()),
             copies
                 .iter()
                 .any(|store| store.is_away || store.status.locked_until > now),
-            // A disk that is plugged in is here, wherever it is kept otherwise.
+            // A removable disk is on site while it is plugged in, wherever it is normally kept.
             copies
                 .iter()
                 .any(|store| store.document.offsite && store.is_away == store.document.removable),
@@ -97,14 +97,15 @@ pub(crate) fn judge(
     Ok(parts.into())
 }
 
-/// Whether a store has a snapshot of the source, lags no more than tolerated, and does not fail together with the primary store.
+/// Whether a store counts as a copy of the source: it has a snapshot, its lag is within the limit, and it does not
+/// share the primary store's disk.
 pub(crate) fn is_copy(
     view: &CatalogView,
     placement: &Placement,
     store: &ReplicaReport,
     source: &Source,
 ) -> Result<bool> {
-    let Some(demand) = placement.sites.get(&store.document.site) else {
+    let Some(requirements) = placement.sites.get(&store.document.site) else {
         return Ok(false);
     };
     if store.shares_disk || !(store.is_listed || (store.is_away && store.document.removable)) {
@@ -113,7 +114,10 @@ pub(crate) fn is_copy(
     if source.is_journal_only() {
         let page = view.first_range_page(source)?.map(|id| view.journal_page(id));
         return Ok(page.transpose()?.flatten().is_some_and(|page| {
-            let lags = store.lags.get(&page.vault).zip(demand.vaults.get(&page.vault));
+            let lags = store
+                .lags
+                .get(&page.vault)
+                .zip(requirements.vaults.get(&page.vault));
             lags.is_some_and(|(lag, tolerated)| lag <= tolerated)
                 && !store
                     .missing_roots
@@ -125,7 +129,7 @@ pub(crate) fn is_copy(
             let lags = store
                 .lags
                 .get(&snapshot.vault)
-                .zip(demand.vaults.get(&snapshot.vault));
+                .zip(requirements.vaults.get(&snapshot.vault));
             if lags.is_none_or(|(lag, tolerated)| lag > tolerated) {
                 return Ok(false);
             }

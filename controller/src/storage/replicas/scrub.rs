@@ -9,16 +9,16 @@ use super::{
 use crate::{catalog::model::ReplicaChange, error::Result};
 use std::sync::Arc;
 
-/// Days within which everything is read again.
+/// Every object is reread within this many days.
 const SCRUB_DAYS: u64 = 30;
-/// The shares of several days are taken together while they have no more objects than this.
+/// The shares of several days are read together if they have no more objects than this in total.
 const SCRUB_AT_ONCE: usize = 64;
 
-/// The last day of the shares that are being read, and what is left of them.
+/// A scrub in progress: the last day whose share it covers, and the objects that remain to be read.
 #[derive(Default)]
 pub(super) struct Scrub(Option<(u64, Vec<Object>)>);
 
-/// The last day that was scrubbed, if another is due.
+/// The last day that was scrubbed, if another day's share is due.
 fn outdated_day(sites: &Sites, replica: &Replica, today: u64) -> Result<Option<u64>> {
     let last = replica
         .record(&sites.catalog.view())?
@@ -48,7 +48,7 @@ impl Scrub {
         {
             let day = (last + 1).clamp((today + 1).saturating_sub(SCRUB_DAYS), today);
             let replica = Arc::clone(replica);
-            // The first day from `day` on whose share has the object.
+            // The first day, from `day` onwards, whose share includes the object.
             let day_of = move |object: &Object| {
                 day + (u64::from(object.hash[1]) + SCRUB_DAYS - day % SCRUB_DAYS) % SCRUB_DAYS
             };
@@ -60,16 +60,18 @@ impl Scrub {
             due.retain(|object| day_of(object) <= through);
             self.0 = Some((through, due));
         }
-        let Some((day, left)) = &mut self.0 else {
+        let Some((day, remaining)) = &mut self.0 else {
             return Ok(());
         };
         for _ in 0..TRANSFERS {
-            let Some(object) = left.last().copied() else { break };
+            let Some(object) = remaining.last().copied() else {
+                break;
+            };
             transfer.pace(object.len).await?;
             replica.examine(&*transfer.store, object).await?;
-            left.pop();
+            remaining.pop();
         }
-        if left.is_empty() {
+        if remaining.is_empty() {
             sites
                 .note(ReplicaChange::Scrubbed {
                     id: replica.id,

@@ -1,4 +1,4 @@
-//! Copies a vault to a store in the order that keeps the store restorable: keys, packs, roots.
+//! Copies a vault to a secondary store in the order that keeps the store restorable: keys, packs, roots.
 
 use super::{
     Sites, TRANSFERS, blocking,
@@ -21,24 +21,26 @@ use std::{
 };
 use tokio::{sync::Mutex, time::Instant};
 
-/// How often packs are looked for anew because a collection or a listing came between.
+/// Maximum number of attempts to copy a vault's packs. An attempt is repeated if garbage collection or a new listing
+/// intervened.
 const ATTEMPTS: usize = 8;
 
-/// Work on a store that is attached.
+/// A handle for copying objects to an attached store.
 pub(super) struct Transfer<'a> {
     sites: &'a Sites,
     replica: &'a Arc<Replica>,
     pub store: Arc<dyn Store>,
-    /// When the next object may begin; none where an acknowledgement waits, which neither bandwidth nor window delays.
+    /// When the next object may start. `None` if an acknowledgement is waiting for the transfer, in which case neither
+    /// the bandwidth limit nor the copy window applies.
     throttle: Option<Mutex<Instant>>,
 }
 
 /// Objects that were not copied.
 #[derive(Default)]
 struct Skipped {
-    /// The catalog deleted some meanwhile.
+    /// Whether the catalog deleted some of them in the meantime.
     has_deleted: bool,
-    /// Whole in no store.
+    /// Objects with no intact copy in any store.
     lost: Vec<Object>,
 }
 
@@ -61,8 +63,8 @@ impl<'a> Transfer<'a> {
         })
     }
 
-    /// Keeps to the store's bandwidth and window; `Interrupted` says that the window has closed.
-    /// The bandwidth is unused since `idle_since`.
+    /// Applies the store's bandwidth limit and copy window. An `Interrupted` error then means that the window has
+    /// closed. The bandwidth has been unused since `idle_since`.
     pub fn throttled(self, idle_since: Instant) -> Self {
         Self {
             throttle: Some(Mutex::new(idle_since)),
@@ -75,7 +77,8 @@ impl<'a> Transfer<'a> {
         self.throttle.map(Mutex::into_inner)
     }
 
-    /// Copies packs from the end of the list for about that long, and at least one. [`Self::vault_as_of`] reports those that failed.
+    /// Copies packs from the end of the list for about `duration`, and at least one pack. [`Self::copy_vault_as_of`]
+    /// reports those that failed.
     pub async fn some_packs(&self, packs: &mut Vec<Object>, duration: Duration) -> Result<()> {
         let rate = self.replica.document.bandwidth();
         let mut budget = rate.map_or(u64::MAX, |rate| rate.saturating_mul(duration.as_secs()).max(1));
@@ -88,13 +91,14 @@ impl<'a> Transfer<'a> {
         self.copy_all(turn).await.map(drop)
     }
 
-    /// Copies all packs that the vault has now, then these roots, and counts what is whole nowhere. A pack that was known to be
-    /// damaged before `checked_at` holds no root back: nothing checked since then relies on it.
+    /// Copies all packs that the vault has now, then `roots`. Returns the number of objects with no intact copy in any
+    /// store. A pack that was known to be damaged before `checked_at` does not block the roots, because nothing that
+    /// was checked since then relies on it.
     pub async fn vault(&self, vault: VaultId, roots: Vec<Object>, checked_at: UnixMillis) -> Result<usize> {
         self.vault_as_of(vault, roots, checked_at, u64::MAX).await
     }
 
-    /// The same for roots that need only the packs registered up to the entry `as_of`.
+    /// Like `copy_vault`, for roots that need only the packs registered up to log index `as_of`.
     pub async fn vault_as_of(
         &self,
         vault: VaultId,
@@ -132,19 +136,19 @@ impl<'a> Transfer<'a> {
         let view = self.sites.catalog.view();
         let count = key_count(&view)?;
         if self.replica.state.lock().keys != count {
-            let _alone = self.replica.maintenance.lock().await;
+            let _guard = self.replica.maintenance.lock().await;
             repair_keys(&view, &*self.store).await?;
             self.replica.state.lock().keys = count;
         }
         Ok(())
     }
 
-    /// Returns the packs that are whole nowhere.
+    /// Copies the vault's missing packs, and returns those with no intact copy in any store.
     async fn packs(&self, vault: VaultId, as_of: u64) -> Result<Vec<Object>> {
         for _ in 0..ATTEMPTS {
             let (view, replica) = (self.sites.catalog.view(), Arc::clone(self.replica));
             let (applied, loss) = (view.applied_index(), view.vault_use(vault)?.last_loss_index);
-            // After a collection, later packs may hold the data of earlier roots.
+            // After garbage collection, later packs may hold the data of earlier roots.
             let index = if loss <= as_of {
                 as_of.min(applied)
             } else {
@@ -161,7 +165,7 @@ impl<'a> Transfer<'a> {
             let is_outdated =
                 loss <= as_of && self.sites.catalog.view().vault_use(vault)?.last_loss_index > as_of;
             let mut state = self.replica.state.lock();
-            // What was live in a deleted pack is in a newer one now.
+            // The live data of a deleted pack has moved to a newer pack, so look again.
             if skipped.has_deleted || is_outdated || state.epoch != epoch {
                 continue;
             }
@@ -194,13 +198,13 @@ impl<'a> Transfer<'a> {
         Ok(skipped)
     }
 
-    /// False where no store has it whole.
+    /// Copies one object. Returns `false` if no store has an intact copy.
     pub async fn copy(&self, object: Object) -> Result<bool> {
         if self.replica.has(&object) {
             return Ok(true);
         }
         self.pace(object.len).await?;
-        let _alone = self.replica.locks.lock(&object).await;
+        let _guard = self.replica.locks.lock(&object).await;
         if self.replica.has(&object) {
             return Ok(true);
         }
@@ -256,7 +260,7 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Writes a root that the catalog has not accepted yet, and so in the place of no other.
+    /// Writes a root that the catalog has not accepted yet. It therefore never replaces an existing root.
     pub async fn write_early(&self, kind: ObjectKind, vault: VaultId, root: &Bytes) -> Result<()> {
         let (name, catalog) = (kind.into(), &self.sites.catalog);
         let conflict = || {
@@ -281,7 +285,7 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Waits until so many bytes may be moved.
+    /// Waits until the bandwidth limit allows `len` more bytes.
     pub async fn pace(&self, len: u64) -> Result<()> {
         let Some(throttle) = &self.throttle else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Which snapshots damage affects: those that reach a lost blob of which there is no other place.
+//! Finds the snapshots that damage affects: those that reference a lost blob that has no other copy.
 
 use super::{AFFECTED_MAX, Verify, packs::DamagedPack};
 use crate::{
@@ -16,23 +16,25 @@ use std::{
     sync::Arc,
 };
 
-/// Damaged packs of one run whose snapshots are looked for; beyond, they are named without.
+/// Maximum number of damaged packs per run that are traced to snapshots. Any others are reported without snapshots.
 const PACKS_TRACED: usize = 256;
-/// Lost blobs of one run that are told apart; beyond, a damaged pack counts as lost whole.
+/// Maximum number of lost blobs per run that are tracked individually. Beyond that, a damaged pack counts as entirely
+/// lost.
 const BLOBS_TRACED: usize = 100_000;
-/// Snapshots walked, newest first, to find affected ones.
+/// Maximum number of snapshots that are walked, newest first, to find affected ones.
 const SNAPSHOTS_WALKED: usize = 200;
 
-/// The damage of a run.
+/// The damage found in one verification run.
 pub(super) struct Damage<'a> {
     verify: &'a Verify,
     view: &'a CatalogView,
     packs: Vec<(DamagedPack, BTreeSet<SnapshotId>)>,
-    /// Lost blobs that they list.
+    /// The total number of lost blobs listed in `packs`.
     blobs: usize,
 }
 
-/// What is lost in one vault: chunk → numbers of the packs that lost it; and packs that are lost as a whole.
+/// The losses in one vault: each lost chunk with the packs that lost it, and the packs that are entirely lost. Packs
+/// are given by their index in `DamageTracer::packs`.
 #[derive(Default)]
 struct Lost {
     chunks: HashMap<ChunkId, Vec<usize>>,
@@ -58,7 +60,7 @@ impl<'a> Damage<'a> {
         self.packs.push((found, BTreeSet::new()));
     }
 
-    /// All damaged packs with the snapshots that they affect, as far as these were looked for.
+    /// Returns all damaged packs with the snapshots that they affect, within the tracing limits.
     pub async fn judge(mut self) -> Result<Vec<(DamagedPack, BTreeSet<SnapshotId>)>> {
         let mut vaults: HashMap<VaultId, Lost> = HashMap::new();
         for (number, (found, _)) in self.packs.iter().enumerate().take(PACKS_TRACED) {
@@ -101,7 +103,7 @@ impl<'a> Damage<'a> {
                 if walked > SNAPSHOTS_WALKED || self.packs.iter().all(|(_, s)| s.len() >= AFFECTED_MAX) {
                     return Ok(());
                 }
-                // A root that cannot be read is a finding of its own.
+                // An unreadable root is reported as a separate finding.
                 let Ok(bytes) = root_object(&*self.verify.store, snapshot).await else {
                     continue;
                 };
@@ -120,11 +122,11 @@ impl<'a> Damage<'a> {
     }
 }
 
-/// Numbers of the damaged packs that something below these links needs.
+/// Returns the indexes of the damaged packs that any blob reachable from these links needs.
 async fn walk(reader: &LinkReader, lost: &Lost, links: Vec<Link>) -> Result<BTreeSet<usize>> {
-    // Nodes alone: a chunk that is met twice is looked up twice.
+    // Only tree nodes are remembered, so a data chunk that occurs twice is looked up twice.
     let mut seen = IdSet::<14>::default();
-    let mut hit = BTreeSet::new();
+    let mut needed = BTreeSet::new();
     let mut nodes: Vec<ChunkId> = Vec::new();
     let mut links = links;
     loop {
@@ -133,27 +135,27 @@ async fn walk(reader: &LinkReader, lost: &Lost, links: Vec<Link>) -> Result<BTre
         links.dedup();
         for part in links.chunks(limits::IDS_PER_QUERY) {
             let (vault, ids) = (reader.vault, part.iter().map(|link| link.id).collect::<Vec<_>>());
-            let places = reader
+            let locations = reader
                 .index
                 .blocking(move |index| index.locate(vault, &ids))
                 .await?;
-            for (link, places) in part.iter().zip(places) {
-                let none = Vec::new();
-                let numbers = lost.chunks.get(&link.id).unwrap_or(&none);
-                let whole: Vec<usize> = places
+            for (link, locations) in part.iter().zip(locations) {
+                let empty = Vec::new();
+                let damaged_packs = lost.chunks.get(&link.id).unwrap_or(&empty);
+                let lost_packs: Vec<usize> = locations
                     .iter()
-                    .filter_map(|place| lost.packs.get(&place.pack).copied())
+                    .filter_map(|location| lost.packs.get(&location.pack).copied())
                     .collect();
-                // One good place is enough.
-                if !places.is_empty() && numbers.len() + whole.len() >= places.len() {
-                    hit.extend(numbers.iter().chain(&whole));
+                // A chunk is lost only if none of its locations is intact.
+                if !locations.is_empty() && damaged_packs.len() + lost_packs.len() >= locations.len() {
+                    needed.extend(damaged_packs.iter().chain(&lost_packs));
                 }
             }
         }
         nodes.extend(links.iter().filter(|link| link.is_node).map(|link| link.id));
         let batch = nodes.split_off(nodes.len().saturating_sub(NODES_AT_ONCE));
         if batch.is_empty() {
-            return Ok(hit);
+            return Ok(needed);
         }
         links = reader
             .links(&batch)

@@ -1,5 +1,6 @@
-//! Damage is noted in the catalog: from then on the index does not answer for a damaged pack, and no commit check passes over what
-//! lies below an older snapshot. So the next backup sends the content again, which mends older snapshots too.
+//! Records damaged packs in the catalog. From then on the index does not report their chunks as stored, and the commit
+//! check no longer skips data below an older snapshot. The next backup therefore uploads the content again, which
+//! repairs older snapshots too.
 
 use super::{Verify, packs::DamagedPack};
 use crate::{
@@ -10,12 +11,12 @@ use holdfast_core::PackId;
 use tokio_util::sync::CancellationToken;
 
 impl Verify {
-    /// A second look at what was found damaged: an error of the moment is no damage.
+    /// Rereads a pack that appeared damaged, so that a transient error is not recorded as damage.
     pub(super) async fn look_again(&self, found: DamagedPack) -> Result<DamagedPack> {
         if !found.is_damaged {
             return Ok(found);
         }
-        // Of a disk or server that answers nothing, no pack is damaged.
+        // Fail if the disk or server does not respond at all, because that is not damage to a pack.
         self.store.space().await?;
         Ok(match self.read(&found.pack).await? {
             Some(again) if again.is_damaged => again,
@@ -31,25 +32,26 @@ impl Verify {
         })
     }
 
-    /// Notes what was found of registered packs.
-    pub(super) async fn note(&self, damaged: &[PackId], whole: &[PackId]) -> Result<()> {
-        if damaged.is_empty() && whole.is_empty() {
+    /// Records in the catalog and the index which registered packs were found damaged or intact.
+    pub(super) async fn note(&self, damaged: &[PackId], intact: &[PackId]) -> Result<()> {
+        if damaged.is_empty() && intact.is_empty() {
             return Ok(());
         }
-        // Before the entry: a commit check that still relied on them is older than it, and refused.
+        // Update the index before the log entry. A commit check that still relied on these packs is then older than the
+        // entry, and is refused.
         let packs = damaged.to_vec();
         self.index.blocking(move |index| index.distrust(&packs)).await?;
         let command = Command::RegisterPacks {
             packs: Vec::new(),
             damaged: damaged.to_vec(),
-            whole: whole.to_vec(),
+            whole: intact.to_vec(),
         };
         self.catalog.propose(Actor::System, None, command).await?;
-        let packs = whole.to_vec();
+        let packs = intact.to_vec();
         self.index.blocking(move |index| index.trust(&packs)).await
     }
 
-    /// Reads a pack, notes what is new about it, and says whether it is damaged.
+    /// Reads a pack, records any change in its damage state, and returns whether it is damaged.
     pub(crate) async fn examine(&self, pack: &Pack) -> Result<bool> {
         let was_damaged = self.catalog.view().pack_damage(pack.vault, pack.id)?.is_some();
         let is_damaged = match self.read(pack).await? {
@@ -67,7 +69,7 @@ impl Verify {
         Ok(is_damaged)
     }
 
-    /// Examines packs at which readers met something odd, one after the other, until told to stop.
+    /// Examines, one at a time, the packs that readers have reported as suspect, until `stop` is cancelled.
     pub async fn examine_suspected(self, stop: CancellationToken) {
         loop {
             let id = tokio::select! {

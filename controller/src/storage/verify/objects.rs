@@ -1,4 +1,4 @@
-//! Roots, key objects, catalog copies, and what does not belong in a store.
+//! Verifies roots, key objects and catalog backups, and reports files that do not belong in a store.
 
 use super::{Report, Verify};
 use crate::{
@@ -25,13 +25,14 @@ use holdfast_repo::{
 };
 use holdfast_store::{Area, ObjectKind, ObjectName};
 
-/// How often, and at what pause, it is looked whether a page is appended that lies in the store already.
+/// How many times, and with what pause, to check whether a page that is already stored has been appended to its
+/// journal.
 const PENDING_LOOKS: usize = 20;
 const PENDING_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
-/// Strays named in one run.
+/// Maximum number of stray files reported in one run.
 const STRAYS_MAX: usize = 1000;
 
-/// Whose signatures on key objects count.
+/// The public keys of the administrators whose signatures on key objects are valid.
 pub(crate) fn admins(view: &CatalogView) -> Result<Vec<PublicKey>> {
     let keys = view.meta()?.map(|meta| meta.admin_keys).unwrap_or_default();
     let keys = keys.iter().map(|key| <[u8; 32]>::try_from(key.0.as_slice()));
@@ -39,7 +40,8 @@ pub(crate) fn admins(view: &CatalogView) -> Result<Vec<PublicKey>> {
 }
 
 impl Verify {
-    /// Every snapshot's root is there and is the one that was committed; roots without a snapshot are named.
+    /// Checks that every snapshot's root is present and is the one that was committed, and reports roots without a
+    /// snapshot.
     pub(super) async fn check_roots(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
         let mut after = None;
         loop {
@@ -59,7 +61,7 @@ impl Verify {
                             format!("{problem} (its snapshot is deleted and can be undeleted)")
                         }
                     };
-                    // Gone meanwhile: garbage collection ran beside this.
+                    // A concurrent garbage collection may have deleted the snapshot.
                     if view.snapshot(snapshot.id)?.is_some() {
                         report.finding(name.as_str(), &text, &[snapshot.id]).await?;
                     }
@@ -74,9 +76,9 @@ impl Verify {
         self.check_pages(view, report).await?;
         self.unknown(Area::Roots, report, |kind| match kind {
             ObjectKind::Root(_, id) => {
-                // Stored just before its commit.
+                // A root is stored just before its commit.
                 let pending = view.open_sessions()?.iter().any(|session| session.snapshot == id);
-                // So is a page, before it is appended.
+                // Likewise, a page is stored just before it is appended.
                 Ok(pending || view.snapshot(id)?.is_some() || view.journal_page(id)?.is_some())
             }
             _ => Ok(false),
@@ -84,7 +86,7 @@ impl Verify {
         .await
     }
 
-    /// Every page of every journal is there and is the one that was appended.
+    /// Checks that every page of every journal is present and is the one that was appended.
     async fn check_pages(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
         let mut after = None;
         loop {
@@ -119,12 +121,12 @@ impl Verify {
             Ok(clear) => clear,
             Err(error) => return Ok(Some(error.to_string())),
         };
-        let same = clear.is_journal
+        let is_expected = clear.is_journal
             && clear.vault == page.vault
             && clear.snapshot == page.id
             && clear.source == page.source
             && clear.sequence == page.number;
-        Ok((!same).then(|| "it is the root of a different page".to_owned()))
+        Ok((!is_expected).then(|| "it is the root of a different page".to_owned()))
     }
 
     async fn root_problem(&self, snapshot: &Snapshot) -> Result<Option<String>> {
@@ -136,14 +138,14 @@ impl Verify {
             Ok(clear) => clear,
             Err(error) => return Ok(Some(error.to_string())),
         };
-        let same = clear.vault == snapshot.vault
+        let is_expected = clear.vault == snapshot.vault
             && clear.snapshot == snapshot.id
             && clear.source == snapshot.source
             && clear.sequence == snapshot.sequence;
-        Ok((!same).then(|| "it is the root of a different snapshot".to_owned()))
+        Ok((!is_expected).then(|| "it is the root of a different snapshot".to_owned()))
     }
 
-    /// Every key object that the catalog holds lies in the store too, signed by an admin.
+    /// Checks that every key object in the catalog is also in the store, signed by an administrator.
     pub(super) async fn check_keys(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
         let admins = admins(view)?;
         for vault in view.vaults()? {
@@ -159,14 +161,14 @@ impl Verify {
                         continue;
                     }
                 };
-                // The catalog also has those from before a takeover, which other admins signed.
+                // The catalog also has key objects from before a takeover, which other administrators signed.
                 if !wanted.iter().any(|object| *object == bytes)
                     && let Err(error) = verify_signature_only(&bytes, &admins, vault.id)
                 {
                     report.finding(name.as_str(), &error.to_string(), &[]).await?;
                 }
-                if let Some(at) = wanted.iter().position(|object| *object == bytes) {
-                    found[at] = true;
+                if let Some(index) = wanted.iter().position(|object| *object == bytes) {
+                    found[index] = true;
                 }
             }
             for (number, _) in found.iter().enumerate().filter(|(_, found)| !**found) {
@@ -192,15 +194,13 @@ impl Verify {
                 .await?;
             let Some(last) = page.last() else { return Ok(names) };
             after = Some(last.name.clone());
-            names.extend(
-                page.into_iter()
-                    .map(|listed| listed.name)
-                    .filter(|name| matches!(name.kind(), Some(ObjectKind::Key(of, _)) if of == vault)),
-            );
+            names.extend(page.into_iter().map(|listed| listed.name).filter(
+                |name| matches!(name.kind(), Some(ObjectKind::Key(key_vault, _)) if key_vault == vault),
+            ));
         }
     }
 
-    /// Every sealed copy of the catalog is whole.
+    /// Checks that every sealed catalog backup is intact.
     pub(super) async fn check_catalog_copies(&self, report: &mut Report) -> Result<()> {
         let mut after = None;
         loop {
@@ -215,7 +215,7 @@ impl Verify {
                 let text = match self.store.get(&listed.name, COPY_MAX).await {
                     Ok(bytes) if catalog_copy::is_whole(&bytes) => continue,
                     Ok(_) => "it is damaged: its hash is wrong; `holdfastctl doctor` replaces it".to_owned(),
-                    // Older copies are removed as new ones are written.
+                    // Older catalog backups are removed as new ones are written.
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
                     Err(error) => problem(error.into())?,
                 };
@@ -224,7 +224,7 @@ impl Verify {
         }
     }
 
-    /// Whatever lies in the store and is no object of its layout.
+    /// Reports files in the store that are not part of its layout.
     pub(super) async fn check_strays(&self, report: &mut Report) -> Result<()> {
         for stray in self.store.strays(STRAYS_MAX).await? {
             report
@@ -238,8 +238,8 @@ impl Verify {
         Ok(())
     }
 
-    /// Whether the catalog knows an object, or does so in a moment: a page of a journal is stored just before it is appended, or
-    /// removed again when it is refused.
+    /// Whether the catalog knows an object, waiting briefly if it is a journal page. A page is stored just before it is
+    /// appended, and is removed again if it is refused.
     async fn is_known_soon(
         &self,
         name: &ObjectName,
@@ -262,7 +262,7 @@ impl Verify {
         Ok(false)
     }
 
-    /// The vault of an object, if the catalog does not know it.
+    /// The vault of an object, if the catalog does not know that vault.
     async fn foreign_vault(&self, name: &ObjectName) -> Result<Option<VaultId>> {
         let view = self.catalog.view();
         let vault = match name.kind() {
@@ -279,7 +279,7 @@ impl Verify {
         })
     }
 
-    /// Names objects of an area that nothing refers to.
+    /// Reports the objects of an area that nothing references.
     pub(super) async fn unknown(
         &self,
         area: Area,
@@ -312,7 +312,7 @@ impl Verify {
     }
 }
 
-/// The text of a finding, unless the error is about the store as a whole.
+/// Converts an error into the text of a finding. An error that concerns the store as a whole is returned as an error.
 pub(super) fn problem(error: Error) -> Result<String> {
     match &error {
         Error::Repo(RepoError::Primitive(_)) | Error::Internal(_) => Err(error),

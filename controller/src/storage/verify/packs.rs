@@ -1,4 +1,5 @@
-//! Packs: every registered one is there, as long as it was, with a directory that fits; on demand, every byte of it.
+//! Verifies that every registered pack is present, with the right length and a valid directory. On request, it reads
+//! every byte.
 
 use super::{Report, Verify, affected::Damage, objects::problem};
 use crate::{
@@ -13,19 +14,20 @@ use std::{collections::HashSet, time::Duration};
 
 /// How long an upload may take to register a pack that it has stored.
 const REGISTRATION_TIME: Duration = Duration::from_secs(15);
-/// Unregistered packs that are collected while journals are open.
+/// Maximum number of unregistered packs that are collected while journals are open.
 const OVERDUE_MAX: usize = 100_000;
 
-/// What becomes of a damaged pack.
+/// Appended to the finding for a damaged pack, to explain how it is repaired.
 const SENT_AGAIN: &str =
     "the next backups upload its data again if it is still on the hosts; `holdfastctl gc` can then remove it";
 
-/// A pack with a problem, and which of its blobs are lost; none known means all that the index places there.
+/// A pack with a problem, and its lost blobs. If `lost` is `None`, all blobs that the index locates in the pack count
+/// as lost.
 pub(super) struct DamagedPack {
     pub pack: Pack,
     pub problem: String,
     pub lost: Option<Vec<PackEntry>>,
-    /// Whether its file is not what it was; else the problem is another one.
+    /// Whether the pack's file is damaged or missing, as opposed to some other problem.
     pub is_damaged: bool,
 }
 
@@ -37,16 +39,16 @@ impl Verify {
         report: &mut Report,
     ) -> Result<()> {
         let mut damage = Damage::new(self, view);
-        let noted = view.damaged_packs(None)?;
-        let noted: HashSet<PackId> = noted.into_iter().map(|damage| damage.id).collect();
+        let known_damaged = view.damaged_packs(None)?;
+        let known_damaged: HashSet<PackId> = known_damaged.into_iter().map(|damage| damage.id).collect();
         let mut after = None;
         loop {
             let page = view.packs(after.as_deref(), limits::LIST_PAGE)?;
-            let (mut damaged, mut whole) = (Vec::new(), Vec::new());
+            let (mut damaged, mut intact) = (Vec::new(), Vec::new());
             for pack in &page.items {
                 report.summary.packs += 1;
                 report.summary.pack_bytes += pack.len;
-                let was_damaged = noted.contains(&pack.id);
+                let was_damaged = known_damaged.contains(&pack.id);
                 let found = if read_data || was_damaged {
                     self.read(pack).await?
                 } else {
@@ -59,17 +61,17 @@ impl Verify {
                     found => found,
                 };
                 let Some(found) = found else {
-                    whole.extend(was_damaged.then_some(pack.id));
+                    intact.extend(was_damaged.then_some(pack.id));
                     continue;
                 };
                 let found = self.look_again(found).await?;
-                // Deleted meanwhile: garbage collection ran beside this.
+                // A concurrent garbage collection may have deleted the pack.
                 if view.pack_exists(pack.id)? {
                     damaged.extend((found.is_damaged && !was_damaged).then_some(pack.id));
                     damage.add(found);
                 }
             }
-            self.note(&damaged, &whole).await?;
+            self.note(&damaged, &intact).await?;
             after = page.next;
             if after.is_none() {
                 break;
@@ -85,7 +87,7 @@ impl Verify {
             let name = ObjectName::pack(&found.pack.id);
             report.finding(name.as_str(), &problem, &snapshots).await?;
         }
-        // Packs of open sessions are on disk a moment before they are registered.
+        // Packs of open sessions are on disk shortly before they are registered.
         let open = view.open_sessions()?;
         if open.iter().any(|session| !session.is_journal) {
             return Ok(());
@@ -104,7 +106,8 @@ impl Verify {
         .await
     }
 
-    /// The packs that are not registered. If there are any, it returns after the time in which an upload registers its pack.
+    /// Returns the packs that are not registered. If there are any, it first waits long enough for an upload to
+    /// register its pack.
     async fn overdue_packs(&self, view: &CatalogView) -> Result<HashSet<PackId>> {
         let (mut found, mut after) = (HashSet::new(), None);
         while found.len() < OVERDUE_MAX {
@@ -128,7 +131,7 @@ impl Verify {
         Ok(found)
     }
 
-    /// Existence, length, directory, and that the index knows it.
+    /// Checks a pack's existence, length and directory, and that the index contains it.
     async fn glance(&self, pack: &Pack) -> Result<Option<DamagedPack>> {
         let damaged = |problem: String| DamagedPack {
             pack: pack.clone(),
@@ -151,7 +154,7 @@ impl Verify {
         Ok(None)
     }
 
-    /// Every byte: the pack's hash, its directory, each blob's checksum and header.
+    /// Reads the entire pack and checks its hash, its directory, and each blob's checksum and header.
     pub(super) async fn read(&self, pack: &Pack) -> Result<Option<DamagedPack>> {
         let damaged = |problem, lost| {
             Some(DamagedPack {
@@ -198,7 +201,7 @@ impl Verify {
     }
 }
 
-/// Blobs that are not what a directory, itself readable, says of them.
+/// The blobs that do not match their entries in the pack's directory, which must itself be readable.
 fn lost_blobs(bytes: &[u8], directory: PackDirectory) -> Vec<PackEntry> {
     let is_good = |entry: &PackEntry| {
         let start = entry.offset as usize;

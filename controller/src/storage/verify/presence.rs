@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Packs in one step of a check. A backup waits for the first step.
+/// Number of packs in one step of a check. A backup waits for the first step.
 const PACKS_PER_STEP: usize = 256;
-/// Concurrent lookups in one step.
+/// Number of concurrent lookups in one step.
 const LOOKUPS_AT_ONCE: usize = 8;
-/// Longest delay of a backup, reached only if the store is slow or packs need repair.
+/// Maximum delay of a backup, reached only if the store is slow or packs need repair.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// Shortest time between two background checks of a vault.
+/// Minimum time between two background checks of a vault.
 const BACKGROUND_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Schedules the existence checks.
@@ -67,7 +67,7 @@ impl PresenceChecks {
     }
 
     async fn check_rest(&self, verify: &Verify, vault: VaultId, from: Vec<u8>) -> Result<()> {
-        let _alone = self.running.lock().await;
+        let _guard = self.running.lock().await;
         let mut next = Some(from);
         while let Some(after) = next {
             // Fails once this controller is no longer the leader.

@@ -1,4 +1,4 @@
-//! Tests of verification: every kind of damage is named, and nothing else.
+//! Tests of verification: every kind of damage is reported, with no false findings.
 
 mod damage;
 
@@ -9,7 +9,7 @@ use crate::{
 use holdfast_core::{PackId, SnapshotId};
 use holdfast_store::{Area, ObjectName};
 
-/// Two snapshots: both reach the first pack, only the second one the other.
+/// Creates two snapshots. Both reference the first pack; only the second references the other pack.
 async fn world() -> (World, [PackId; 2], [SnapshotId; 2]) {
     let world = World::new().await;
     let (one, top, files) = tree("one", 20, 2_000);
@@ -57,7 +57,7 @@ async fn every_flipped_bit_and_cut_of_a_pack_is_found_with_the_snapshots_it_affe
         assert_eq!(
             world.findings(false).await.len(),
             1,
-            "cut at {at} is found without reading all"
+            "cut at {at} is found without reading the data"
         );
         std::fs::write(&path, &good).unwrap();
     }

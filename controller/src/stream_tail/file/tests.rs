@@ -1,4 +1,4 @@
-//! Tail files through restarts, interrupted writes, damage and copies.
+//! Tests of stream tail files with restarts, interrupted writes, damage and copies between members.
 
 use super::*;
 use holdfast_core::{HasKind as _, StreamId, VaultId};
@@ -194,7 +194,7 @@ fn a_file_of_another_catalog_keeps_its_frames_but_not_its_tenure() {
     assert_eq!((log.state.claim, log.state.version.tenure), (Some(2 * CLAIM), 0));
     assert_eq!(log.read().unwrap(), frames(0..2));
 
-    // A new source with the same name does not inherit them.
+    // A new source with the same name does not inherit the frames.
     log.begin(0, 1, 3 * CLAIM).unwrap();
     assert_eq!(log.read().unwrap(), frames(0..0));
 }

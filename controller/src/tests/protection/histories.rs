@@ -1,4 +1,5 @@
-//! Random histories: whenever a source is reported as protected, `restore` selects a snapshot within the promised age.
+//! Property test over random histories: whenever a source is reported as protected, `restore` selects a snapshot within
+//! the promised age.
 
 use super::*;
 use holdfast_restore::latest::{Candidate, Wanted, latest};
@@ -57,46 +58,46 @@ fn settings(interval: Option<u64>) -> String {
 }
 
 /// The snapshot that `restore` selects when none is named.
-fn selected(scene: &Scene) -> Option<Snapshot> {
-    let all = scene.snapshots();
+fn selected(scenario: &Scene) -> Option<Snapshot> {
+    let all = scenario.snapshots();
     let candidate = |snapshot: &Snapshot| Candidate {
         finished_at: snapshot.finished_at,
         files: Some(snapshot.stats.files),
         partial: snapshot.partial,
     };
-    let wanted = if scene.is_database {
+    let rule = if scenario.is_database {
         Wanted::Cluster
     } else {
         Wanted::Files
     };
-    latest(&all.iter().map(candidate).collect::<Vec<_>>(), wanted).map(|index| all[index].clone())
+    latest(&all.iter().map(candidate).collect::<Vec<_>>(), rule).map(|index| all[index].clone())
 }
 
 /// Checks the verdict after each event, and returns the states that occurred.
 fn replay(is_database: bool, events: Vec<Event>) -> BTreeSet<Protection> {
     let (mut interval, mut has_policy, mut has_host) = (Some(24), true, true);
-    let mut scene = Scene::new(is_database, &settings(interval));
+    let mut scenario = Scene::new(is_database, &settings(interval));
     let mut states = BTreeSet::new();
     for event in events {
         match event.clone() {
-            Event::Pass(hours) => scene.pass(hours),
-            Event::BackUp(run, hours) => scene.back_up(run, hours),
+            Event::Pass(hours) => scenario.pass(hours),
+            Event::BackUp(run, hours) => scenario.back_up(run, hours),
             Event::Schedule(hours) => {
                 interval = hours;
-                scene.policy(&settings(hours));
+                scenario.policy(&settings(hours));
             }
             Event::Assign(is_on) => {
                 has_policy = is_on;
-                scene.assign(if is_on {
+                scenario.assign(if is_on {
                     PolicyChange::Is(name("p"))
                 } else {
                     PolicyChange::None
                 });
             }
-            Event::Stores(copies) => scene.copies = copies,
+            Event::Stores(copies) => scenario.copies = copies,
             Event::DeleteNewest => {
-                if let Some(snapshot) = scene.source().latest {
-                    scene.world.ok(Command::DeleteSnapshot {
+                if let Some(snapshot) = scenario.source().latest {
+                    scenario.world.ok(Command::DeleteSnapshot {
                         snapshot,
                         undo_ms: HOUR,
                     });
@@ -104,15 +105,15 @@ fn replay(is_database: bool, events: Vec<Event>) -> BTreeSet<Protection> {
             }
             Event::DeleteFirstHost => {
                 has_host = is_database;
-                scene.delete_first_host();
+                scenario.delete_first_host();
             }
-            Event::Retention => scene.apply_retention(),
+            Event::Retention => scenario.apply_retention(),
         }
-        let state = scene.state();
-        let is_operable = has_policy && has_host && interval.is_some() && scene.copies == Copies::Complete;
+        let state = scenario.state();
+        let is_operable = has_policy && has_host && interval.is_some() && scenario.copies == Copies::Complete;
         if state == Protected {
-            assert!(is_operable && scene.is_mounted);
-            let age = scene.world.time - selected(&scene).expect("nothing can be restored").finished_at;
+            assert!(is_operable && scenario.is_mounted);
+            let age = scenario.world.time - selected(&scenario).expect("nothing can be restored").finished_at;
             let interval = interval.unwrap() * HOUR;
             assert!(
                 age <= interval + (interval / 4).min(6 * HOUR),

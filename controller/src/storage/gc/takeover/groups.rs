@@ -1,4 +1,4 @@
-//! Imports groups and their runs from the copy of an earlier catalog.
+//! Imports groups and their runs from a backup of an earlier catalog.
 
 use super::Run;
 use crate::{

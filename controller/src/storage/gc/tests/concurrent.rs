@@ -1,4 +1,4 @@
-//! Collections beside backups: whatever comes between, a snapshot that is visible has all that it needs.
+//! Tests of garbage collection concurrent with backups: in every interleaving, a visible snapshot keeps all its data.
 
 use super::*;
 use crate::catalog::model::Session;
@@ -28,7 +28,7 @@ impl Rng {
         (z ^ (z >> 31)) % bound
     }
 
-    /// Lets others go on for a random while.
+    /// Yields to other tasks for a random time.
     async fn pause(&self) {
         match self.below(3) {
             0 => {}
@@ -46,7 +46,7 @@ fn link_of(content: u64) -> Link {
     Packer::new(VAULT).data(&format!("content {content}"), 2000)
 }
 
-/// Sends something in a pack of its own; in another one where that pack was deleted for ever.
+/// Uploads the blobs that `fill` adds in a new pack. If that pack ID was permanently deleted, retries with a salt.
 async fn send(world: &World, session: &Session, fill: impl Fn(&mut Packer)) {
     for salt in 0.. {
         let mut packer = Packer::new(VAULT);
@@ -64,7 +64,7 @@ async fn send(world: &World, session: &Session, fill: impl Fn(&mut Packer)) {
     }
 }
 
-/// A backup of these contents, by an agent that believes what it is told of what is stored.
+/// Backs up these contents like an agent that trusts the deduplication lookup.
 async fn back_up(world: &World, rng: &Rng, contents: &[u64]) {
     let (opened, session) = world.open("web1").await;
     let links: Vec<Link> = contents.iter().map(|content| link_of(*content)).collect();
@@ -87,11 +87,11 @@ async fn back_up(world: &World, rng: &Rng, contents: &[u64]) {
     let root = world.root(&session, &opened, &[top.id]);
     loop {
         rng.pause().await;
-        let answer = world.commit(&session, root.clone()).await.unwrap();
-        if answer.missing_count == 0 {
+        let response = world.commit(&session, root.clone()).await.unwrap();
+        if response.missing_count == 0 {
             break;
         }
-        for id in answer.missing.chunks(32) {
+        for id in response.missing.chunks(32) {
             let id = ChunkId(id.try_into().unwrap());
             match contents.iter().zip(&links).find(|(_, link)| link.id == id) {
                 Some((content, _)) => {
@@ -134,7 +134,7 @@ async fn nothing_that_a_snapshot_needs_goes_while_backups_run() {
                 }
             }
         }
-        // It finds everything that is reached, or stops.
+        // A run fails unless it finds every reachable chunk.
         let report = gc(&world, ALL)
             .await
             .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -147,7 +147,7 @@ async fn nothing_that_a_snapshot_needs_goes_while_backups_run() {
             "seed {seed}: all garbage is gone"
         );
     }
-    assert!(deleted > 5, "{deleted} packs were deleted beside backups");
+    assert!(deleted > 5, "{deleted} packs were deleted during backups");
 }
 
 #[tokio::test]
@@ -166,7 +166,7 @@ async fn a_collection_that_broke_off_leaves_no_pack_condemned() {
     assert_whole(&world, &live).await;
 }
 
-/// A run up to its plan, with one deleted snapshot of contents 1 and 2, and nothing else.
+/// Begins a run and computes its plan. The only garbage is one deleted snapshot with contents 1 and 2.
 async fn planned(world: &World, rng: &Rng) -> (u64, Plan, Live) {
     back_up(world, rng, &[1, 2]).await;
     back_up(world, rng, &[3]).await;
@@ -217,7 +217,7 @@ async fn no_commit_relies_on_a_condemned_pack_until_its_content_is_sent_again() 
     let (world, rng) = (World::new().await, Rng(std::cell::Cell::new(1)));
     let (fence, plan, _) = planned(&world, &rng).await;
     let (opened, session) = world.open("web1").await;
-    // Checked before: it counts for nothing.
+    // Condemning the packs invalidates any earlier check.
     let packs: Vec<PackId> = plan.delete.iter().map(|pack| pack.id).collect();
     world.index.condemn(&packs).unwrap();
     let condemn = Command::GcCondemn {
@@ -239,7 +239,7 @@ async fn no_commit_relies_on_a_condemned_pack_until_its_content_is_sent_again() 
     );
     send(&world, &session, content).await;
     assert_eq!(world.commit(&session, root).await.unwrap().missing_count, 0);
-    // The same pack was sent again: the collection does not take it any more.
+    // The same pack was uploaded again, so the collection no longer deletes it.
     world.gc.delete(fence, &plan.delete).await.unwrap();
     world.gc.end(fence).await.unwrap();
     world.finish(&session).await;
@@ -247,7 +247,7 @@ async fn no_commit_relies_on_a_condemned_pack_until_its_content_is_sent_again() 
     world.assert_clean().await;
 }
 
-/// The store is listed first, then the catalog is asked: in between a commit may come.
+/// The store is listed before the catalog is read, and a commit can happen in between.
 #[tokio::test]
 async fn a_root_that_was_committed_since_the_store_was_listed_is_not_dead() {
     let (world, rng) = (World::new().await, Rng(std::cell::Cell::new(1)));

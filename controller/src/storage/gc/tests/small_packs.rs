@@ -1,4 +1,4 @@
-//! Small packs that years of frequent runs leave.
+//! Tests that the small packs left by years of frequent backups are merged.
 
 use super::*;
 
@@ -31,7 +31,7 @@ async fn many_small_packs_become_few_and_stay_so() {
         );
         assert!(report.bytes_freed > 0);
     }
-    // One of nodes, one of data.
+    // The large pack, one merged pack of nodes, and one of data.
     assert_eq!(world.pack_ids().len(), 3);
     assert!(world.pack_ids().contains(&large_id));
     assert_whole(&world, &live).await;

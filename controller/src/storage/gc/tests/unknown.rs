@@ -1,4 +1,5 @@
-//! Tests with roots that the catalog does not know: what a newer catalog knew stays, what was never kept goes.
+//! Tests with roots that are not in the catalog: those that a newer catalog committed are retained, and those that were
+//! never committed are removed.
 
 use super::*;
 use holdfast_core::ChunkId;
@@ -16,14 +17,14 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Copies the controller's state, as a snapshot of its machine does.
+/// Copies the controller's state, as a VM snapshot would.
 async fn copy_state(world: World) -> World {
     world
         .restart(|dir| copy_dir(&dir.join("state"), &dir.join("copy")))
         .await
 }
 
-/// Brings the controller back from that copy; the store stays as it is.
+/// Rolls the controller's state back to that copy. The store is unchanged.
 async fn return_to_copy(world: World) -> World {
     world
         .restart(|dir| {
@@ -80,7 +81,7 @@ async fn what_a_newer_catalog_knew_stays_however_far_the_numbers_go_on() {
         assert_eq!(error.kind(), ErrorKind::Conflict);
         assert!(
             error.to_string().contains("--discard-unknown"),
-            "it says what to do: {error}"
+            "the error suggests a remedy: {error}"
         );
         for (root, pack) in &lost {
             assert!(is_there(&world, &ObjectName::root(&VAULT, root)).await);
@@ -110,7 +111,7 @@ async fn a_commit_that_only_a_newer_catalog_saw_keeps_its_content() {
     let root = world.root(&session, &opened, &[top.id]);
     assert_eq!(world.commit(&session, root).await.unwrap().missing_count, 0);
     let world = return_to_copy(world).await;
-    // To this catalog, the run was never finished.
+    // According to this catalog, the backup never finished.
     world.propose(Command::CancelJob { job: session.job }).await;
     world.clock.advance(limits::ORPHAN_PACKS_KEPT);
     back_up(&world, "new").await;
@@ -132,7 +133,7 @@ async fn a_page_whose_append_was_interrupted_goes_once_its_files_are_kept() {
     let name = ObjectName::root(&VAULT, &page);
     world.store.put(&name, root.into()).await.unwrap();
 
-    // Nobody handed it in again: it may be the only copy.
+    // The page was not submitted again, so it may be the only copy.
     world.clock.advance(limits::ORPHAN_PACKS_KEPT);
     let report = gc(&world, ALL).await.unwrap();
     assert_eq!((report.unknown_roots, report.packs_deleted), (1, 0));

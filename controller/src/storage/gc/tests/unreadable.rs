@@ -1,4 +1,4 @@
-//! A snapshot with a lost tree keeps every pack that it may need, and no other.
+//! Tests that a snapshot with an unreadable tree keeps every pack that it may need, and no other.
 
 use super::*;
 
@@ -19,30 +19,35 @@ async fn upload(world: &World, seeds: &[&str]) -> PackId {
 
 #[tokio::test]
 async fn only_packs_that_a_lost_tree_cannot_need_are_collected() {
-    // Where the chunk below the lost node is when that returns.
-    for (place, lost) in [
+    // Each case gives the pack that holds the needed chunk when the lost object returns, and the kind of the lost
+    // object.
+    for (location, lost) in [
         ("original", "node"),
         ("original", "root"),
         ("rewritten", "node"),
         ("resent", "node"),
         ("repaired", "node"),
     ] {
-        let (world, what) = (World::new().await, format!("{place} {lost}"));
+        let (world, case) = (World::new().await, format!("{location} {lost}"));
         world.clock.advance(Duration::from_secs(1));
         let (data, links) = data_pack(&["needed", "a", "b", "c"]);
         let mut packer = Packer::new(VAULT);
-        let top = packer.node(if place == "rewritten" { &links[..1] } else { &links });
+        let top = packer.node(if location == "rewritten" {
+            &links[..1]
+        } else {
+            &links
+        });
         let (nodes, data_id) = (packer.finish(), data.0);
         let node_id = nodes.0;
         let snapshot = world.back_up(&[data, nodes], &[top.id]).await;
-        if matches!(place, "resent" | "repaired") {
+        if matches!(location, "resent" | "repaired") {
             std::fs::remove_file(world.pack_file(&data_id)).unwrap();
             world.findings(false).await;
             upload(&world, &["needed", "a", "b", "c"]).await;
         }
-        if matches!(place, "rewritten" | "repaired") {
+        if matches!(location, "rewritten" | "repaired") {
             gc(&world, ALL).await.unwrap();
-            assert!(!world.pack_ids().contains(&data_id), "{what}");
+            assert!(!world.pack_ids().contains(&data_id), "{case}");
         }
         let name = match lost {
             "root" => ObjectName::root(&VAULT, &snapshot),
@@ -58,12 +63,12 @@ async fn only_packs_that_a_lost_tree_cannot_need_are_collected() {
         for beside in [false, true] {
             upload(&world, &["garbage"]).await;
             let error = gc(&world, GcOptions { beside, ..ALL }).await.unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Corrupt, "{what}: {error}");
+            assert_eq!(error.kind(), ErrorKind::Corrupt, "{case}: {error}");
             assert!(
                 error.to_string().contains(&snapshot.to_string()),
-                "{what}: {error}"
+                "{case}: {error}"
             );
-            assert_eq!(world.pack_ids(), kept, "{what}: {error}");
+            assert_eq!(world.pack_ids(), kept, "{case}: {error}");
         }
         world.store.put(&name, bytes).await.unwrap();
         world.findings(true).await;

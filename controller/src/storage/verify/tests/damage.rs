@@ -1,4 +1,5 @@
-//! Tests of what becomes of damage: it is not inherited, and ends when the content is there again.
+//! Tests of recorded pack damage: new snapshots do not inherit it, and the record is cleared once the content is stored
+//! again.
 
 use super::{super::Verify, *};
 use crate::{data::fixture::until, storage::gc::GcOptions};
@@ -41,7 +42,10 @@ async fn content_of_a_damaged_pack_is_asked_for_again_which_mends_older_snapshot
     let (opened, session) = world.open("web1").await;
     let root = world.root(&session, &opened, &[top.id]);
     let answer = world.commit(&session, root.clone()).await.unwrap();
-    assert_eq!(answer.missing_count, 21, "all at once: a directory and its files");
+    assert_eq!(
+        answer.missing_count, 21,
+        "the directory and its files are requested together"
+    );
     let (again, ..) = tree("one", 20, 2_000);
     let good = again.0;
     world.send(&session, &again).await.unwrap();
@@ -49,7 +53,11 @@ async fn content_of_a_damaged_pack_is_asked_for_again_which_mends_older_snapshot
     world.finish(&session).await;
 
     let findings = world.findings(false).await;
-    assert_eq!(findings.len(), 1, "told until it is gone: {findings:?}");
+    assert_eq!(
+        findings.len(),
+        1,
+        "the pack is reported until it is deleted: {findings:?}"
+    );
     assert!(findings[0].snapshots.is_empty(), "{findings:?}");
     assert_eq!(world.index.locate(VAULT, &[top.id]).unwrap()[0][0].pack, good);
     assert_eq!(gc(&world).await.packs_deleted, 1);
@@ -68,7 +76,11 @@ async fn a_damaged_pack_stays_while_what_stands_for_it_is_not_whole() {
     world.findings(true).await;
     flip(&world.pack_file(&again.0), 9_000);
     assert_eq!(gc(&world).await.packs_deleted, 0);
-    assert_eq!(damaged(&world).len(), 2, "the collection found the other one");
+    assert_eq!(
+        damaged(&world).len(),
+        2,
+        "garbage collection found the second damaged pack"
+    );
 }
 
 #[tokio::test]
@@ -92,7 +104,7 @@ async fn an_error_of_the_moment_is_told_and_is_no_damage() {
     let before = world.faults.count(Step::Read);
     assert_eq!(world.findings(true).await, []);
     let reads = world.faults.count(Step::Read) - before;
-    // The last pack: all of it, then its header, trailer and directory.
+    // Fail the first of the last pack's four reads: the entire pack, then its header, trailer and directory.
     world.faults.at(Step::Read, reads - 3, Fault::Fails);
     let findings = world.findings(true).await;
     assert_eq!(findings.len(), 1, "{findings:?}");
