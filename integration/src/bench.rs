@@ -1,4 +1,5 @@
-//! Holdfast beside its peers on the same data, in the same run, on the same disk: ratios count.
+//! Benchmarks that compare Holdfast with other tools on the same data, in the same run and on the same disk. The ratios
+//! matter, not the absolute times.
 
 pub mod daily;
 mod data_sets;

@@ -1,5 +1,5 @@
-//! Real processes on this machine: a cluster of their own in a temporary directory, watched and killed
-//! by the test that started them, and gone when it ends.
+//! The test harness. It runs real processes on this machine, as a cluster in a temporary directory. The test that
+//! starts them can observe and kill them, and they are removed when it ends.
 
 pub mod archiving;
 mod binaries;

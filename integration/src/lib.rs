@@ -1,17 +1,17 @@
-//! What the end-to-end tests and the bench stand on: a harness of real processes, data sets from a
-//! seed, an independent comparison of trees, and a file system that loses power.
+//! Support code for the end-to-end tests and benchmarks: a harness of real processes, seeded data sets, an independent
+//! tree comparison, and a file system that simulates power cuts.
 
 #![forbid(unsafe_code)]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "this crate is test code only: it fails by panicking, and says what it saw"
+    reason = "this crate is test code only: it reports failures by panicking"
 )]
 #![allow(
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "tests and measurements tell what they saw"
+    reason = "tests and benchmarks print their results"
 )]
 
 pub mod bench;

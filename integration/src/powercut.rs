@@ -1,8 +1,8 @@
-//! A file system that loses power: what was not synced is gone afterwards, as on a disk whose machine
-//! stopped. Mounted through FUSE below the directories of real processes.
+//! A FUSE file system that simulates power cuts: data that was not synced is lost. Tests mount it under the directories
+//! of real processes.
 //!
-//! The rules are the strict ones of POSIX, not those of one kind file system: a file's bytes survive an
-//! `fsync` of that file, a name survives an `fsync` of its directory, and neither implies the other.
+//! It follows the strict POSIX rules, not those of a more forgiving file system. A file's content is durable after an
+//! `fsync` of that file, a name is durable after an `fsync` of its directory, and neither implies the other.
 
 mod adapter;
 mod model;
@@ -15,7 +15,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// A mounted file system that can be cut. Unmounted on drop.
+/// A mounted file system whose power can be cut. Unmounted on drop.
 #[derive(Debug)]
 pub struct PowerCut {
     model: Arc<Mutex<Model>>,
@@ -27,7 +27,7 @@ impl PowerCut {
     /// Mounts `model` at the existing directory `at`.
     ///
     /// # Errors
-    /// There is no `/dev/fuse`, or this user may not mount.
+    /// If `/dev/fuse` is missing, or this user may not mount.
     pub fn mount(model: Model, at: &Path) -> anyhow::Result<Self> {
         let model = Arc::new(Mutex::new(model));
         let options = [
@@ -48,18 +48,18 @@ impl PowerCut {
         })
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.at
     }
 
-    /// Looks at or changes the model: arms a cut, counts boundaries, tells a lie.
-    pub fn with<T>(&self, look: impl FnOnce(&mut Model) -> T) -> T {
-        look(&mut self.model.lock().unwrap())
+    /// Runs `action` on the model, for example to schedule a cut, count syncs or ignore some syncs.
+    pub fn with<T>(&self, action: impl FnOnce(&mut Model) -> T) -> T {
+        action(&mut self.model.lock().unwrap())
     }
 
-    /// Unmounts and returns the model. Processes that use it must be gone.
+    /// Unmounts the file system and returns the model. All processes that use it must have exited.
     #[must_use]
     pub fn unmount(mut self) -> Model {
         self.session = None;
@@ -77,7 +77,7 @@ mod tests {
     };
 
     struct Place {
-        // Before `dir`: a mounted directory cannot be removed.
+        // Declared before `dir`, because a mount point cannot be removed.
         power: Option<PowerCut>,
         dir: tempfile::TempDir,
     }
@@ -100,17 +100,14 @@ mod tests {
             File::open(self.path(name)).unwrap().sync_all().unwrap();
         }
 
-        /// Pulls the plug and switches on again.
+        /// Cuts the power and remounts what survives.
         fn cycle(&mut self, survival: Survival) {
             let mut model = self.power.take().unwrap().unmount();
             model.cut_now();
             self.power = Some(PowerCut::mount(model.after(survival), self.dir.path()).unwrap());
         }
 
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "its missing durability is what is tested"
-        )]
+        #[expect(clippy::disallowed_methods, reason = "the tests cover its lack of durability")]
         fn rename(&self, from: &str, to: &str) {
             fs::rename(self.path(from), self.path(to)).unwrap();
         }
@@ -118,131 +115,144 @@ mod tests {
 
     #[test]
     fn what_was_not_synced_is_lost() {
-        let mut place = Place::new();
-        fs::write(place.path("unsynced"), b"data").unwrap();
-        let file = File::create(place.path("no-entry")).unwrap();
+        let mut fs_mount = Place::new();
+        fs::write(fs_mount.path("unsynced"), b"data").unwrap();
+        let file = File::create(fs_mount.path("no-entry")).unwrap();
         (&file).write_all(b"data").unwrap();
         file.sync_all().unwrap();
         drop(file);
-        assert_eq!(fs::read(place.path("unsynced")).unwrap(), b"data");
-        place.cycle(Survival::Nothing);
-        assert!(!place.path("unsynced").exists());
+        assert_eq!(fs::read(fs_mount.path("unsynced")).unwrap(), b"data");
+        fs_mount.cycle(Survival::Nothing);
+        assert!(!fs_mount.path("unsynced").exists());
         assert!(
-            !place.path("no-entry").exists(),
+            !fs_mount.path("no-entry").exists(),
             "an entry without a directory sync must not survive"
         );
     }
 
     #[test]
     fn an_entry_whose_file_was_not_synced_is_empty() {
-        let mut place = Place::new();
-        fs::write(place.path("file"), b"data").unwrap();
-        place.sync_dir("");
-        place.cycle(Survival::Nothing);
-        assert_eq!(fs::read(place.path("file")).unwrap(), b"");
+        let mut fs_mount = Place::new();
+        fs::write(fs_mount.path("file"), b"data").unwrap();
+        fs_mount.sync_dir("");
+        fs_mount.cycle(Survival::Nothing);
+        assert_eq!(fs::read(fs_mount.path("file")).unwrap(), b"");
     }
 
     #[test]
     fn the_proper_sequence_survives_and_a_rename_without_it_does_not() {
-        let mut place = Place::new();
-        fs::create_dir(place.path("dir")).unwrap();
-        place.sync_dir("");
-        fs::write(place.path("dir/final"), b"old").unwrap();
-        File::open(place.path("dir/final")).unwrap().sync_all().unwrap();
-        place.sync_dir("dir");
-        fs::write(place.path("dir/temp"), b"new").unwrap();
-        File::open(place.path("dir/temp")).unwrap().sync_data().unwrap();
-        place.rename("dir/temp", "dir/final");
-        assert_eq!(fs::read(place.path("dir/final")).unwrap(), b"new");
-        place.cycle(Survival::Nothing);
+        let mut fs_mount = Place::new();
+        fs::create_dir(fs_mount.path("dir")).unwrap();
+        fs_mount.sync_dir("");
+        fs::write(fs_mount.path("dir/final"), b"old").unwrap();
+        File::open(fs_mount.path("dir/final"))
+            .unwrap()
+            .sync_all()
+            .unwrap();
+        fs_mount.sync_dir("dir");
+        fs::write(fs_mount.path("dir/temp"), b"new").unwrap();
+        File::open(fs_mount.path("dir/temp"))
+            .unwrap()
+            .sync_data()
+            .unwrap();
+        fs_mount.rename("dir/temp", "dir/final");
+        assert_eq!(fs::read(fs_mount.path("dir/final")).unwrap(), b"new");
+        fs_mount.cycle(Survival::Nothing);
         assert_eq!(
-            fs::read(place.path("dir/final")).unwrap(),
+            fs::read(fs_mount.path("dir/final")).unwrap(),
             b"old",
             "a rename without a directory sync"
         );
-        fs::write(place.path("dir/temp"), b"new").unwrap();
-        File::open(place.path("dir/temp")).unwrap().sync_data().unwrap();
-        place.rename("dir/temp", "dir/final");
-        place.sync_dir("dir");
-        place.cycle(Survival::Nothing);
-        assert_eq!(fs::read(place.path("dir/final")).unwrap(), b"new");
-        assert!(!place.path("dir/temp").exists());
+        fs::write(fs_mount.path("dir/temp"), b"new").unwrap();
+        File::open(fs_mount.path("dir/temp"))
+            .unwrap()
+            .sync_data()
+            .unwrap();
+        fs_mount.rename("dir/temp", "dir/final");
+        fs_mount.sync_dir("dir");
+        fs_mount.cycle(Survival::Nothing);
+        assert_eq!(fs::read(fs_mount.path("dir/final")).unwrap(), b"new");
+        assert!(!fs_mount.path("dir/temp").exists());
     }
 
     #[test]
     fn after_the_cut_everything_fails_and_the_sync_that_was_cut_had_no_effect() {
-        let mut place = Place::new();
-        let file = File::create(place.path("file")).unwrap();
-        place.sync_dir("");
+        let mut fs_mount = Place::new();
+        let file = File::create(fs_mount.path("file")).unwrap();
+        fs_mount.sync_dir("");
         file.write_all_at(b"one", 0).unwrap();
         file.sync_data().unwrap();
-        let next = place.power.as_ref().unwrap().with(|model| model.boundaries() + 1);
-        place.power.as_ref().unwrap().with(|model| model.cut_at(next));
+        let next = fs_mount
+            .power
+            .as_ref()
+            .unwrap()
+            .with(|model| model.boundaries() + 1);
+        fs_mount.power.as_ref().unwrap().with(|model| model.cut_at(next));
         file.write_all_at(b"two", 0).unwrap();
         assert!(file.sync_data().is_err());
-        assert!(File::create(place.path("more")).is_err());
+        assert!(File::create(fs_mount.path("more")).is_err());
         assert!(file.write_all_at(b"three", 0).is_err());
         drop(file);
-        place.cycle(Survival::Nothing);
-        assert_eq!(fs::read(place.path("file")).unwrap(), b"one");
+        fs_mount.cycle(Survival::Nothing);
+        assert_eq!(fs::read(fs_mount.path("file")).unwrap(), b"one");
     }
 
     #[test]
     fn a_lying_disk_loses_what_it_was_told_to_sync() {
-        let mut place = Place::new();
-        place
+        let mut fs_mount = Place::new();
+        fs_mount
             .power
             .as_ref()
             .unwrap()
             .with(|model| model.lie(Lie::about("precious")));
         for name in ["precious", "plain"] {
-            fs::write(place.path(name), b"data").unwrap();
-            File::open(place.path(name)).unwrap().sync_all().unwrap();
+            fs::write(fs_mount.path(name), b"data").unwrap();
+            File::open(fs_mount.path(name)).unwrap().sync_all().unwrap();
         }
-        place.sync_dir("");
-        place.cycle(Survival::Nothing);
-        assert_eq!(fs::read(place.path("plain")).unwrap(), b"data");
-        assert_eq!(fs::read(place.path("precious")).unwrap(), b"");
+        fs_mount.sync_dir("");
+        fs_mount.cycle(Survival::Nothing);
+        assert_eq!(fs::read(fs_mount.path("plain")).unwrap(), b"data");
+        assert_eq!(fs::read(fs_mount.path("precious")).unwrap(), b"");
     }
 
     #[test]
     fn it_behaves_as_a_file_system_otherwise() {
-        let place = Place::new();
-        fs::create_dir_all(place.path("a/b/c")).unwrap();
+        let fs_mount = Place::new();
+        fs::create_dir_all(fs_mount.path("a/b/c")).unwrap();
         let mut file = File::options()
             .create(true)
             .append(true)
-            .open(place.path("a/log"))
+            .open(fs_mount.path("a/log"))
             .unwrap();
         file.write_all(b"one").unwrap();
         file.write_all(b"two").unwrap();
-        assert_eq!(fs::read(place.path("a/log")).unwrap(), b"onetwo");
+        assert_eq!(fs::read(fs_mount.path("a/log")).unwrap(), b"onetwo");
         file.set_len(4).unwrap();
-        assert_eq!(fs::read(place.path("a/log")).unwrap(), b"onet");
+        assert_eq!(fs::read(fs_mount.path("a/log")).unwrap(), b"onet");
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, 10).unwrap();
         assert_eq!(file.metadata().unwrap().len(), 10);
-        assert!(File::create_new(place.path("a/log")).is_err());
+        assert!(File::create_new(fs_mount.path("a/log")).is_err());
         file.try_lock().unwrap();
-        assert!(File::open(place.path("a/log")).unwrap().try_lock().is_err());
-        fs::hard_link(place.path("a/log"), place.path("a/b/same")).unwrap();
-        fs::remove_file(place.path("a/log")).unwrap();
+        assert!(File::open(fs_mount.path("a/log")).unwrap().try_lock().is_err());
+        fs::hard_link(fs_mount.path("a/log"), fs_mount.path("a/b/same")).unwrap();
+        fs::remove_file(fs_mount.path("a/log")).unwrap();
         file.write_all(b"!").unwrap();
-        assert_eq!(fs::read(place.path("a/b/same")).unwrap(), b"onet\0\0\0\0\0\0!");
-        assert!(fs::remove_dir(place.path("a/b")).is_err());
-        fs::remove_dir(place.path("a/b/c")).unwrap();
-        let names: Vec<_> = fs::read_dir(place.path("a/b"))
+        assert_eq!(fs::read(fs_mount.path("a/b/same")).unwrap(), b"onet\0\0\0\0\0\0!");
+        assert!(fs::remove_dir(fs_mount.path("a/b")).is_err());
+        fs::remove_dir(fs_mount.path("a/b/c")).unwrap();
+        let names: Vec<_> = fs::read_dir(fs_mount.path("a/b"))
             .unwrap()
             .map(|e| e.unwrap().file_name())
             .collect();
         assert_eq!(names, ["same"]);
-        place.rename("a/b", "moved");
-        assert!(place.path("moved/same").exists() && !place.path("a/b").exists());
-        fs::remove_dir_all(place.path("moved")).unwrap();
+        fs_mount.rename("a/b", "moved");
+        assert!(fs_mount.path("moved/same").exists() && !fs_mount.path("a/b").exists());
+        fs::remove_dir_all(fs_mount.path("moved")).unwrap();
         let many = 3_000;
         for number in 0..many {
-            fs::write(place.path(&format!("a/{number}")), b"").unwrap();
+            fs::write(fs_mount.path(&format!("a/{number}")), b"").unwrap();
         }
-        assert_eq!(fs::read_dir(place.path("a")).unwrap().count(), many);
+        assert_eq!(fs::read_dir(fs_mount.path("a")).unwrap().count(), many);
     }
 
     #[test]
@@ -250,16 +260,16 @@ mod tests {
         let mut seen_lost = false;
         let mut seen_kept = false;
         for seed in 0..20 {
-            let mut place = Place::new();
-            fs::write(place.path("file"), vec![1; 64 * 1024]).unwrap();
-            let file = File::options().write(true).open(place.path("file")).unwrap();
+            let mut fs_mount = Place::new();
+            fs::write(fs_mount.path("file"), vec![1; 64 * 1024]).unwrap();
+            let file = File::options().write(true).open(fs_mount.path("file")).unwrap();
             file.sync_all().unwrap();
-            place.sync_dir("");
+            fs_mount.sync_dir("");
             file.write_all_at(&vec![2; 32 * 1024], 0).unwrap();
-            fs::write(place.path("other"), b"x").unwrap();
+            fs::write(fs_mount.path("other"), b"x").unwrap();
             drop(file);
-            place.cycle(Survival::Some(seed));
-            let bytes = fs::read(place.path("file")).unwrap();
+            fs_mount.cycle(Survival::Some(seed));
+            let bytes = fs::read(fs_mount.path("file")).unwrap();
             assert!(
                 bytes[32 * 1024..].iter().all(|byte| *byte == 1),
                 "synced bytes changed"

@@ -1,4 +1,4 @@
-//! One agent with one source that changes from backup to backup, and what each snapshot must restore to.
+//! A test scenario: one agent with one source that changes between backups, and the expected content of each snapshot.
 
 use crate::{
     dataset::{
@@ -20,10 +20,10 @@ pub const AGENT: &str = "web1";
 /// The source of every scenario.
 pub const SOURCE: &str = "web1/data";
 
-/// A protected tree with its history.
+/// A source tree that is backed up, and the expected content of its snapshots.
 #[derive(Debug)]
 pub struct Scenario {
-    /// The processes.
+    /// The controller and the agent.
     pub cluster: Cluster,
     root: PathBuf,
     maker: Maker,
@@ -33,13 +33,13 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// A fresh cluster with a connected agent and an applied source of `files` files.
+    /// Starts a cluster with a connected agent and a source of `files` files.
     #[must_use]
     pub fn start(options: Options, seed: u64, files: usize) -> Self {
         Self::on(Cluster::start_with(options), seed, files)
     }
 
-    /// The same in a cluster that is already running.
+    /// Like `start`, in a cluster that is already running.
     #[must_use]
     pub fn on(mut cluster: Cluster, seed: u64, files: usize) -> Self {
         let root = cluster.dir().join("source");
@@ -47,14 +47,14 @@ impl Scenario {
         maker.make(&root).expect("make the source");
         cluster.add_agent(AGENT, &[&root]);
         cluster.apply_source(SOURCE, &root);
-        let now = Rc::new(tree::read(&root));
+        let current = Rc::new(tree::read(&root));
         Self {
             cluster,
             root,
             maker,
             version: 0,
             expected: BTreeMap::new(),
-            now,
+            now: current,
         }
     }
 
@@ -64,14 +64,14 @@ impl Scenario {
         &self.root
     }
 
-    /// Edits about one file in a hundred, and at least one of each kind.
+    /// Edits about 1% of the files. At least one file each is changed, added, removed and renamed.
     pub fn change(&mut self) {
         self.version += 1;
         edit::edit(&self.maker, &self.root, self.version).expect("edit the source");
         self.look();
     }
 
-    /// Replaces one file with that many incompressible bytes, so that the next backup uploads them.
+    /// Replaces one file with `len` incompressible bytes, so that the next backup must upload them.
     pub fn rewrite_blob(&mut self, len: usize) {
         self.version += 1;
         let mut bytes = vec![0; len];
@@ -80,12 +80,12 @@ impl Scenario {
         self.look();
     }
 
-    /// Reads the source again after a change that a test made by itself.
+    /// Reads the source again. Call this after changing it directly.
     pub fn look(&mut self) {
         self.now = Rc::new(tree::read(&self.root));
     }
 
-    /// Backs up; it must succeed and make exactly one snapshot, whose id is returned.
+    /// Runs a backup, asserts that it creates exactly one snapshot, and returns the snapshot's ID.
     pub fn backup(&mut self) -> String {
         let _ = self.cluster.backup(SOURCE).ok();
         let mut new = self.adopt();
@@ -93,7 +93,7 @@ impl Scenario {
         new.remove(0)
     }
 
-    /// Takes note of visible snapshots that were not there before: they hold the source as it is now.
+    /// Records the newly visible snapshots, expecting them to contain the source's current state. Returns their IDs.
     pub fn adopt(&mut self) -> Vec<String> {
         let new: Vec<String> = self
             .cluster
@@ -107,25 +107,22 @@ impl Scenario {
         new
     }
 
-    /// Every snapshot that was ever noted is still visible.
+    /// Asserts that every recorded snapshot is still visible.
     pub fn assert_none_lost(&self) {
         let visible = self.cluster.snapshots(SOURCE);
         for id in self.expected.keys() {
-            assert!(
-                visible.contains(id),
-                "snapshot {id} was visible and is not any more"
-            );
+            assert!(visible.contains(id), "snapshot {id} is no longer visible");
         }
     }
 
-    /// Restores one snapshot and compares.
+    /// Restores one snapshot and asserts that it has the expected content.
     pub fn assert_restores(&self, id: &str) {
-        let expected = self.expected.get(id).expect("a noted snapshot");
+        let expected = self.expected.get(id).expect("a recorded snapshot");
         self.cluster
             .assert_restores(&format!("{SOURCE}@{id}"), &self.root, expected);
     }
 
-    /// Restores every noted snapshot and compares.
+    /// Restores every recorded snapshot and asserts that it has the expected content.
     pub fn assert_all_restore(&self) {
         self.assert_none_lost();
         for id in self.expected.keys() {
@@ -133,8 +130,8 @@ impl Scenario {
         }
     }
 
-    /// What a restore of one snapshot, successful or not, left: it either succeeded with the right tree, or
-    /// failed. Returns its output.
+    /// Restores a snapshot and asserts that the restore either fails or produces the expected tree. Returns the
+    /// command's output.
     pub fn restore_is_right_or_fails(&self, id: &str) -> Output {
         let target = tempfile::Builder::new()
             .prefix("restore-")
@@ -149,18 +146,18 @@ impl Scenario {
         output
     }
 
-    /// What a snapshot must restore to.
+    /// The expected content of a snapshot.
     #[must_use]
     pub fn expected(&self, id: &str) -> &Tree {
         &self.expected[id]
     }
 
-    /// Does not expect this snapshot any more.
+    /// Stops expecting this snapshot to exist.
     pub fn forget(&mut self, id: &str) {
         self.expected.remove(id);
     }
 
-    /// Noted snapshots.
+    /// The IDs of the recorded snapshots.
     #[must_use]
     pub fn noted(&self) -> Vec<String> {
         self.expected.keys().cloned().collect()

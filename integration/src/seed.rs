@@ -1,7 +1,7 @@
-//! Repeatable randomness: one number from the environment or the clock, printed, decides a whole run.
+//! Reproducible randomness. One seed, taken from the environment or the clock and printed, determines a whole test run.
 
-/// A small, fast, well-spread generator (xoshiro256**, Blackman and Vigna 2018). Not for secrets. Our own,
-/// so that a data set stays the same whatever version of a random-number crate is in use.
+/// A small, fast generator with good distribution (xoshiro256**, Blackman and Vigna 2018). Not for secrets. It is
+/// implemented here, so that data sets do not depend on the version of a random-number crate.
 #[derive(Debug, Clone)]
 pub struct Rng([u64; 4]);
 
@@ -15,19 +15,19 @@ pub fn mix(value: u64) -> u64 {
 }
 
 impl Rng {
-    /// The generator of that seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut state = [0; 4];
-        let mut at = seed;
+        let mut counter = seed;
         for word in &mut state {
-            at = at.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            *word = mix(at);
+            counter = counter.wrapping_add(0x9e37_79b9_7f4a_7c15);
+            *word = mix(counter);
         }
         Self(state)
     }
 
-    /// The generator for one numbered part of a larger whole.
+    /// Creates an independent generator for one numbered part of a data set.
     #[must_use]
     pub fn part(seed: u64, part: u64) -> Self {
         Self::new(mix(seed) ^ mix(part.wrapping_mul(0xd6e8_feb8_6659_fd93)))
@@ -63,7 +63,7 @@ impl Rng {
         (self.bits() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// True with that probability.
+    /// Returns true with the given probability.
     pub fn chance(&mut self, probability: f64) -> bool {
         self.unit() < probability
     }
@@ -87,7 +87,7 @@ impl Rng {
     }
 }
 
-/// The seed of this test run, printed so that a failure can be repeated with `HOLDFAST_SEED`.
+/// The seed of this test run. It is printed, so that a failure can be reproduced with `HOLDFAST_SEED`.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "any number that changes will do")]
 pub fn of_run(test: &str) -> u64 {
@@ -104,13 +104,13 @@ pub fn of_run(test: &str) -> u64 {
     seed
 }
 
-/// Whether the long counts were asked for.
+/// Whether `HOLDFAST_LONG` selects the long test run.
 #[must_use]
 pub fn long() -> bool {
     std::env::var("HOLDFAST_LONG").is_ok_and(|value| value != "0" && !value.is_empty())
 }
 
-/// `ci` rounds in the short run, `long` in the long one.
+/// The number of rounds: `ci` in the short test run, `long_count` in the long one.
 #[must_use]
 pub fn count(ci: usize, long_count: usize) -> usize {
     if long() { long_count } else { ci }

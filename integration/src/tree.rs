@@ -1,5 +1,5 @@
-//! Two trees, compared by a walker that shares no code with the product: names as bytes, content, type,
-//! mode, owner, time to the nanosecond, link targets, device numbers.
+//! Compares two directory trees, using a walker that shares no code with the product. It compares names as bytes,
+//! content, type, mode, owner, modification time in nanoseconds, link targets and device numbers.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-/// What one entry is.
+/// The type and content of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
     /// A directory.
@@ -26,7 +26,7 @@ pub enum Kind {
     Other(u32, u64),
 }
 
-/// One entry of a tree with all that a restore must bring back.
+/// One entry of a tree, with everything that a restore must reproduce.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Type and content.
@@ -41,7 +41,7 @@ pub struct Entry {
     pub mtime: (i64, i64),
 }
 
-/// Path below the root (bytes, `/` between names, empty for the root itself) to entry.
+/// The entries of a tree by relative path. Paths are bytes with `/` between names; the root's path is empty.
 pub type Tree = BTreeMap<Vec<u8>, Entry>;
 
 /// How strictly two trees are compared.
@@ -54,7 +54,7 @@ pub struct Strictness {
 }
 
 impl Strictness {
-    /// Everything that this user is able to restore, below the root.
+    /// Compares everything below the root that the current user is able to restore.
     #[must_use]
     pub fn full() -> Self {
         Self {
@@ -131,11 +131,11 @@ fn hash_files(root: &Path, files: &[Vec<u8>]) -> Vec<(Vec<u8>, [u8; 32])> {
         for _ in 0..std::thread::available_parallelism().map_or(2, usize::from) {
             scope.spawn(|| {
                 let mut buffer = vec![0; 1 << 20];
-                let mut mine = Vec::new();
+                let mut thread_hashes = Vec::new();
                 while let Some(relative) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    mine.push((relative.clone(), hash_file(&join(root, relative), &mut buffer)));
+                    thread_hashes.push((relative.clone(), hash_file(&join(root, relative), &mut buffer)));
                 }
-                hashes.lock().unwrap().append(&mut mine);
+                hashes.lock().unwrap().append(&mut thread_hashes);
             });
         }
     });
@@ -156,7 +156,7 @@ fn hash_file(path: &Path, buffer: &mut [u8]) -> [u8; 32] {
     }
 }
 
-/// The differences between two trees, at most `limit` of them spelt out; empty when equal.
+/// Describes the differences between two trees, at most `limit` of them in detail. Empty if the trees are equal.
 #[must_use]
 pub fn differences(expected: &Tree, actual: &Tree, strictness: Strictness, limit: usize) -> Vec<String> {
     let mut found = Vec::new();
@@ -219,12 +219,12 @@ fn entry_difference(want: &Entry, have: &Entry, strictness: Strictness, is_root:
     text
 }
 
-/// Panics with the first differences when `actual` is not what was `expected`.
-pub fn assert_same(what: &str, expected: &Tree, actual: &Tree) {
+/// Panics with the first differences if `actual` differs from `expected`.
+pub fn assert_same(label: &str, expected: &Tree, actual: &Tree) {
     let found = differences(expected, actual, Strictness::full(), 20);
     assert!(
         found.is_empty(),
-        "{what}: the trees differ\n  {}",
+        "{label}: the trees differ\n  {}",
         found.join("\n  ")
     );
 }

@@ -1,50 +1,56 @@
-//! Waiting for conditions of other processes, always with a deadline.
+//! Waits for conditions in other processes, always with a deadline.
 
 use std::time::{Duration, Instant};
 
-/// Pause between two looks at a condition that cannot be waited for otherwise.
+/// The shortest pause between two checks of a condition.
 const POLL: Duration = Duration::from_millis(20);
 
 /// The longest pause of [`poll`].
 const POLL_MAX: Duration = Duration::from_millis(500);
 
-/// A deadline that only a hang reaches, on a machine that is busy with other tests.
+/// The default timeout. It is long enough that only a hang reaches it, even on a machine that is busy with other tests.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Pauses this thread once between two looks at another process.
+/// Sleeps for one polling interval.
 pub fn pause() {
     pause_for(POLL);
 }
 
-/// Pauses this thread for all of that time: for fault injection at a random moment, and to pace a load.
+/// Sleeps for the full `time`. Used to inject a fault at a random moment, and to pace a load.
 pub fn pause_for(time: Duration) {
-    let end = Instant::now() + time;
-    // Whoever waited for threads of its own may have been left a wake-up, which ends the first of these at once.
-    while let Some(left) = end
+    let deadline = Instant::now() + time;
+    // A thread that has joined other threads may hold an unpark token, which makes the first `park_timeout` return at
+    // once.
+    while let Some(remaining) = deadline
         .checked_duration_since(Instant::now())
-        .filter(|left| !left.is_zero())
+        .filter(|remaining| !remaining.is_zero())
     {
-        std::thread::park_timeout(left);
+        std::thread::park_timeout(remaining);
     }
 }
 
-/// Looks until `look` gives something, or `patience` is over.
-pub fn poll<T>(patience: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
-    let end = Instant::now() + patience;
+/// Calls `check` until it returns `Some`, or `timeout` has passed.
+pub fn poll<T>(timeout: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let began = Instant::now();
-        if let Some(found) = look() {
+        let started = Instant::now();
+        if let Some(found) = check() {
             return Some(found);
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return None;
         }
-        // Many checks start a process. Without a longer pause, they take the CPU from what they wait for.
-        pause_for((began.elapsed() * 2).clamp(POLL, POLL_MAX));
+        // Many checks start a process. Back off, so that they do not take CPU time from the process being waited for.
+        pause_for((started.elapsed() * 2).clamp(POLL, POLL_MAX));
     }
 }
 
-/// Looks until `look` gives something; panics with `what` after [`PATIENCE`].
-pub fn until<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    poll(PATIENCE, look).unwrap_or_else(|| panic!("waited {} s in vain for {what}", PATIENCE.as_secs()))
+/// Calls `check` until it returns `Some`. After [`TIMEOUT`], panics with `description`.
+pub fn until<T>(description: &str, check: impl FnMut() -> Option<T>) -> T {
+    poll(PATIENCE, check).unwrap_or_else(|| {
+        panic!(
+            "timed out after {} s waiting for {description}",
+            PATIENCE.as_secs()
+        )
+    })
 }

@@ -1,4 +1,4 @@
-//! Rules of the source tree that neither the compiler nor clippy keeps: floors, file heads, file sizes.
+//! Checks source tree rules that neither the compiler nor clippy enforces: crate layers, file headers and file sizes.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,11 +13,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Longest source file, in lines. Past it nobody reads a file from top to bottom.
+/// Maximum length of a source file, in lines. Longer files are too hard to read in full.
 const LINES_MAX: usize = 600;
 
-/// Which crates of ours each crate may use, in normal and build dependencies: lower floors know nothing of
-/// higher ones. Test code may reach further (below).
+/// The workspace crates that each crate may use as normal or build dependencies. Lower layers must not depend on higher
+/// ones. Test code is exempt.
 const FLOORS: &[(&str, &[&str])] = &[
     ("holdfast-proto", &[]),
     ("holdfast-core", &[]),
@@ -121,7 +121,8 @@ const FLOORS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// External crates that a floor must not have: the engine is pure, the bottom floor knows no transport.
+/// External crates that a crate must not depend on. This keeps the pure crates free of I/O and the lowest layer free of
+/// transports.
 const ABSENT: &[(&str, &[&str])] = &[
     (
         "holdfast-core",
@@ -164,19 +165,19 @@ fn workspace() -> PathBuf {
         .to_path_buf()
 }
 
-/// Every file below `dir` with that ending, save what cargo or git made.
-fn files(dir: &Path, ending: &str, found: &mut Vec<PathBuf>) {
+/// Collects every file below `dir` whose name ends with `suffix`, skipping `target` and hidden directories.
+fn files(dir: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         let (path, name) = (entry.path(), entry.file_name());
         let name = name.to_string_lossy();
         if entry.file_type().unwrap().is_dir() {
-            // Fuzz targets are workspaces of their own, but sources like others.
-            let is_other_workspace = name == "fuzz" && ending == "Cargo.toml";
+            // Fuzz targets are separate workspaces, so skip their manifests but not their sources.
+            let is_other_workspace = name == "fuzz" && suffix == "Cargo.toml";
             if name != "target" && !name.starts_with('.') && !is_other_workspace {
-                files(&path, ending, found);
+                files(&path, suffix, found);
             }
-        } else if name.ends_with(ending) {
+        } else if name.ends_with(suffix) {
             found.push(path);
         }
     }
@@ -229,7 +230,7 @@ fn no_module_hides_in_mod_rs() {
 
 #[test]
 fn nothing_is_left_for_later() {
-    // Put together here, so that this file does not find itself.
+    // Concatenated, so that this file does not match itself.
     let words = [
         concat!("todo", "!("),
         concat!("unimplemented", "!("),
@@ -260,7 +261,7 @@ fn every_crate_forbids_unsafe_code() {
     assert_none(&problems);
 }
 
-/// Crate name to (normal and build dependencies) of every member.
+/// Maps each workspace member to its normal and build dependencies.
 fn dependencies() -> BTreeMap<String, Vec<String>> {
     let mut manifests = Vec::new();
     files(&workspace(), "Cargo.toml", &mut manifests);
@@ -287,29 +288,29 @@ fn lower_floors_know_nothing_of_higher_ones() {
     let mut problems = Vec::new();
     let all = dependencies();
     for (name, used) in &all {
-        let Some((_, allowed)) = FLOORS.iter().find(|floor| floor.0 == name) else {
-            problems.push(format!("{name}: not in the table of floors"));
+        let Some((_, allowed)) = FLOORS.iter().find(|entry| entry.0 == name) else {
+            problems.push(format!("{name}: not in ALLOWED_DEPENDENCIES"));
             continue;
         };
-        for ours in used.iter().filter(|used| all.contains_key(*used)) {
-            if !allowed.contains(&ours.as_str()) {
-                problems.push(format!("{name} must not depend on {ours}"));
+        for member in used.iter().filter(|used| all.contains_key(*used)) {
+            if !allowed.contains(&member.as_str()) {
+                problems.push(format!("{name} must not depend on {member}"));
             }
         }
-        let absent = ABSENT
+        let forbidden = ABSENT
             .iter()
             .find(|row| row.0 == name)
             .map_or(&[][..], |row| row.1);
         problems.extend(
             used.iter()
-                .filter(|used| absent.contains(&used.as_str()))
+                .filter(|used| forbidden.contains(&used.as_str()))
                 .map(|used| format!("{name} must not depend on {used}")),
         );
     }
     assert_eq!(
         all.len(),
         FLOORS.len(),
-        "a crate came or went: put it into the table of floors"
+        "a crate was added or removed: update ALLOWED_DEPENDENCIES"
     );
     assert_none(&problems);
 }

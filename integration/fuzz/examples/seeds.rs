@@ -1,6 +1,6 @@
-//! Writes where the fuzzer begins, `corpus/TARGET/seed-*`: real tokens, kits, certificates, log segments,
-//! records, a copy of a catalog, a cache, rows of the index, documents, patterns. `cargo run --example seeds`
-//! beside this workspace's manifest.
+//! Writes the fuzzers' seed corpus to `corpus/TARGET/seed-*`: real tokens, recovery kits, certificates, log segments,
+//! records, a catalog dump, a cache, index rows, documents and patterns. Run `cargo run --example seeds` in the
+//! directory of this workspace's manifest.
 
 #![forbid(unsafe_code)]
 
@@ -60,7 +60,7 @@ fn joining() -> Fallible {
     let now = holdfast_core::now();
     let root = RootCa::generate(CLUSTER, now)?;
     let admin = SigningKey::from_seed(&[7; 32])?.public();
-    for (what, role, vault) in [
+    for (label, role, vault) in [
         ("agent", Role::Agent, Some((VAULT, name("web")))),
         ("controller", Role::Controller, None),
     ] {
@@ -78,7 +78,7 @@ fn joining() -> Fallible {
         let body = text.split('.').nth(1).ok_or("a token has three parts")?;
         use base64::Engine as _;
         let json = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(body)?;
-        write("join", &format!("token-{what}"), &json)?;
+        write("join", &format!("token-{label}"), &json)?;
     }
     let seed = ClusterSeed {
         cluster: CLUSTER,
@@ -97,17 +97,17 @@ fn joining() -> Fallible {
     write("join", "kit-whole", kit.to_text().as_bytes())?;
     write("join", "kit-lines", kit_lines(&kit.to_text()).as_bytes())?;
     let identity = format!("{}", identity());
-    for (what, text) in [
+    for (label, text) in [
         ("identity", identity.as_str()),
         ("source", "web1/uploads"),
         ("role", "agent"),
     ] {
-        write("join", what, text.as_bytes())?;
+        write("join", label, text.as_bytes())?;
     }
     Ok(())
 }
 
-/// The kit without its head and checksum, each value on the line of its key.
+/// The kit without its header and checksum, with each value on the same line as its key.
 fn kit_lines(text: &str) -> String {
     let mut lines = Vec::<String>::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
@@ -154,16 +154,16 @@ fn certificates() -> Fallible {
         vault: VAULT,
         number: 1,
     };
-    let to = SealingKey::generate().recipient();
+    let recipient = SealingKey::generate().recipient();
     let object = sealed::seal_and_sign(
         b"keys",
         &"web".parse()?,
-        &[to.clone()],
+        &[recipient.clone()],
         &SigningKey::from_seed(&[7; 32])?,
         header,
     )?;
     write("certificate", "sealed", &object[..object.len() - 64])?;
-    write("certificate", "age", &sealed::age_seal(b"keys", &[to])?)
+    write("certificate", "age", &sealed::age_seal(b"keys", &[recipient])?)
 }
 
 fn raft_log() -> Fallible {
@@ -180,8 +180,8 @@ fn raft_log() -> Fallible {
     write("raft_log", "script", &[200, 1, 2, 3, 0, 90, 255, 7])
 }
 
-fn record<T: Serialize>(which: u8, what: &str, record: &T) -> Fallible {
-    write("record", what, &[&[which], &kv::encode(record)?[..]].concat())
+fn record<T: Serialize>(type_tag: u8, label: &str, record: &T) -> Fallible {
+    write("record", label, &[&[type_tag], &kv::encode(record)?[..]].concat())
 }
 
 fn meta() -> model::Meta {
@@ -297,7 +297,7 @@ fn dumped() -> Fallible {
     let path = dir.join("dump");
     dump::write(&store, &path)?;
     write("dump", "empty", &fs::read(&path)?)?;
-    // With two rows, by hand: between the header and the end, which is 48 bytes long.
+    // Build a dump with two rows by hand. They go between the header and the 48-byte trailer.
     let empty = fs::read(&path)?;
     let mut rows = empty.get(..empty.len() - 48).ok_or("too short")?.to_vec();
     for (key, value) in [(&b"key"[..], &b"value"[..]), (b"l", b"")] {
@@ -339,13 +339,13 @@ fn index_rows() -> Fallible {
         len: u32::MAX,
     };
     write("index_row", "largest", &rows::encode(&[largest]))?;
-    // Two keys without the byte in front, of one vault and of two.
-    for (what, other) in [("one-vault", 7), ("two-vaults", 8)] {
+    // Pairs of keys without their prefix byte, from the same vault and from two vaults.
+    for (label, other) in [("one-vault", 7), ("two-vaults", 8)] {
         let keys = [
             rows::key(7, &ChunkId([1; 32])),
             rows::key(other, &ChunkId([0; 32])),
         ];
-        write("index_row", what, &[&keys[0][1..], &keys[1][1..]].concat())?;
+        write("index_row", label, &[&keys[0][1..], &keys[1][1..]].concat())?;
     }
     Ok(())
 }
@@ -356,7 +356,7 @@ fn documents() -> Fallible {
     let flat = format!("{HEAD}files:\n  roots: [/srv/uploads, '/srv/a b']\n  exclude:\n    - '*.tmp'\n");
     let limits = "limits: {bandwidth: 20MiB/s, read_rate: 1500000, cpu_weight: 10, io_class: best-effort, \
                   io_priority: 7}\n";
-    for (what, text) in [
+    for (label, text) in [
         ("flat", flat.clone()),
         ("limits", format!("{HEAD}files: {{roots: [/]}}\n{limits}")),
         (
@@ -380,7 +380,7 @@ fn documents() -> Fallible {
             r#"{"kind":"Source","name":"a/b","postgres":{"cluster":"main","fast_checkpoint":true}}"#.into(),
         ),
         ("both", format!("{POSTGRES}spec: {{files: {{roots: [/a]}}}}\n")),
-        // Alike but for a slash too many.
+        // Nested roots, disguised by a doubled slash.
         ("within", format!("{HEAD}files: {{roots: [/srv/a, /srv//a/b]}}\n")),
         ("alias", format!("{HEAD}files: {{roots: &a [/a], exclude: *a}}\n")),
         (
@@ -398,16 +398,16 @@ fn documents() -> Fallible {
         ("zoned", "web1/uploads@2024-11-20T19:30:00[Europe/Berlin]".into()),
         ("no-zone", "web1/uploads@2024-11-20 18:30".into()),
     ] {
-        write("document", what, text.as_bytes())?;
+        write("document", label, text.as_bytes())?;
     }
     Ok(())
 }
 
-/// A pattern and paths, each behind a zero byte.
+/// Each seed is a pattern followed by paths, separated by zero bytes.
 fn patterns() -> Fallible {
     let long = format!("{}b\0{}", "*a".repeat(100), "a".repeat(255));
     let deep = format!("/{}z\0/{}y", "**/a*/".repeat(60), "a/".repeat(200));
-    for (what, text) in [
+    for (label, text) in [
         ("name", "/srv/*/log\0/srv/www/log\0/srv/www/x/log"),
         ("depth", "/a/**/b/**/c\0/a/x/b/y/z/c\0/a/c/b"),
         ("below", "/srv/**\0/srv\0/srv/a/b"),
@@ -419,7 +419,7 @@ fn patterns() -> Fallible {
         ("long", &long),
         ("deep", &deep),
     ] {
-        write("pattern", what, text.as_bytes())?;
+        write("pattern", label, text.as_bytes())?;
     }
     write(
         "pattern",

@@ -1,5 +1,5 @@
-//! Any bytes as the agent's cache of records: it opens, answers only what was put in under that id, and
-//! takes new records.
+//! Fuzzes the agent's record cache with arbitrary file contents. The cache must open, return only records that the file
+//! holds under the requested ID, and accept new records.
 
 #![no_main]
 
@@ -25,7 +25,7 @@ fuzz_target!(|bytes: &[u8]| {
                 let mut record = id.0.to_vec();
                 record.extend_from_slice(&found);
                 let is_there = bytes.windows(record.len()).any(|window| window == record);
-                assert!(is_there, "a record that the file does not hold");
+                assert!(is_there, "returned a record that the file does not hold");
             }
         }
         let had = cache.touch(&own);

@@ -1,5 +1,5 @@
-//! Any bytes as a certificate, a key, a PEM file, a sealed object: an error, or what they are; nothing that
-//! nobody signed or sealed is taken.
+//! Fuzzes the parsers of certificates, keys, PEM files and sealed objects. Arbitrary bytes must fail or parse cleanly,
+//! and must never be accepted as signed or sealed.
 
 #![no_main]
 
@@ -32,22 +32,22 @@ fuzz_target!(|bytes: &[u8]| {
     }
     assert!(
         sealed::age_open(bytes, &SEALING, limits::KEY_OBJECT_MAX).is_err(),
-        "sealed by nobody"
+        "opened data that was never sealed"
     );
     let trusted = [SIGNING.public()];
     assert!(
         sealed::verify_signature_only(bytes, &trusted, VAULT).is_err(),
-        "signed by nobody"
+        "accepted data that was never signed"
     );
     if let Some(signed) = signed(bytes) {
         let header = sealed::verify_signature_only(&signed, &trusted, VAULT);
         let opened = sealed::open(&signed, &SEALING, &trusted, VAULT, SealedKind::VaultKeys);
-        assert!(opened.is_err(), "sealed by nobody");
+        assert!(opened.is_err(), "opened data that was never sealed");
         assert!(header.is_err() || signed.starts_with(b"HFSEALED"));
     }
 });
 
-/// The bytes with signer, length and signature of a sealed object in order.
+/// Turns the bytes into a sealed object with a valid signer, length and signature.
 fn signed(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut object = bytes.to_vec();
     let len = u32::try_from(bytes.len().checked_sub(68)?).ok()?;

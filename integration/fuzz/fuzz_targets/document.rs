@@ -1,5 +1,5 @@
-//! Any text as YAML documents, as the JSON that the catalog keeps of them, as what stands in them, and as the
-//! address of a snapshot: an error, or what means the same when it is written again.
+//! Fuzzes YAML documents, their JSON form in the catalog, the values in them, and snapshot addresses. Arbitrary text
+//! must either fail to parse or survive a round trip.
 
 #![no_main]
 
@@ -23,29 +23,29 @@ fuzz_target!(|bytes: &[u8]| {
     address(text);
 });
 
-/// A file of documents.
+/// Parses the text as a YAML file of documents.
 fn documents(text: &str) {
-    let Ok(read) = document::parse(text) else { return };
-    assert!(!read.is_empty());
+    let Ok(parsed) = document::parse(text) else { return };
+    assert!(!parsed.is_empty());
     let mut written = String::new();
-    for document in &read {
+    for document in &parsed {
         if let Document::Source(source) = document {
             sound(source);
         }
         written.push_str("---\n");
         written.push_str(&document.to_yaml().expect("a checked document"));
     }
-    let again = document::parse(&written).expect("what was written");
-    let all = |read: &[Document]| {
-        let texts = read
+    let again = document::parse(&written).expect("the serialised form parses");
+    let to_yaml_all = |parsed: &[Document]| {
+        let texts = parsed
             .iter()
             .map(|document| document.to_yaml().expect("a checked document"));
         texts.collect::<Vec<_>>()
     };
-    assert_eq!(all(&again), all(&read), "{written}");
-    for (at, document) in read.iter().enumerate() {
+    assert_eq!(to_yaml_all(&again), to_yaml_all(&parsed), "{written}");
+    for (index, document) in parsed.iter().enumerate() {
         assert!(
-            read[at + 1..]
+            parsed[index + 1..]
                 .iter()
                 .all(|other| other.title() != document.title())
         );
@@ -56,16 +56,16 @@ fn json(document: &SourceDocument) -> String {
     document.to_json().expect("a checked document")
 }
 
-/// What is promised of a document that was read.
+/// Asserts the invariants of a parsed source document.
 fn sound(document: &SourceDocument) {
-    let kept = SourceDocument::from_json(&json(document)).expect("what was written");
-    assert_eq!(json(&kept), json(document));
+    let reparsed = SourceDocument::from_json(&json(document)).expect("the serialised form parses");
+    assert_eq!(json(&reparsed), json(document));
     let spec = document.spec().expect("a checked document");
-    assert_eq!(kept.spec().expect("the same"), spec);
+    assert_eq!(reparsed.spec().expect("a reparsed document"), spec);
     let limits = document.wire_limits().expect("a checked document");
-    assert_eq!(kept.wire_limits().expect("the same"), limits);
-    let taken = host_limits::from_wire(limits.clone()).expect("what a controller takes");
-    assert_eq!(limits, (!taken.is_none()).then(|| host_limits::to_wire(&taken)));
+    assert_eq!(reparsed.wire_limits().expect("a reparsed document"), limits);
+    let accepted = host_limits::from_wire(limits.clone()).expect("a controller accepts the limits");
+    assert_eq!(limits, (!accepted.is_none()).then(|| host_limits::to_wire(&accepted)));
     let files = match spec {
         SourceSpec::Files(files) => files,
         SourceSpec::Other(spec) => {
@@ -79,29 +79,29 @@ fn sound(document: &SourceDocument) {
     };
     let roots: Vec<_> = files.roots.iter().map(|root| names(root.as_bytes())).collect();
     assert!(files.roots.iter().all(|root| root.starts_with('/')));
-    for (at, root) in roots.iter().enumerate() {
+    for (index, root) in roots.iter().enumerate() {
         assert!(!root.iter().any(|name| name == b".."));
-        let is_within = |(other, outer): (usize, &Vec<_>)| other != at && root.starts_with(outer);
+        let is_within = |(other, outer): (usize, &Vec<_>)| other != index && root.starts_with(outer);
         assert!(!roots.iter().enumerate().any(is_within), "{files:?}");
     }
     assert!(!files.roots.is_empty() && files.exclude.iter().all(|pattern| !pattern.is_empty()));
 }
 
-/// What comes back from the catalog, which checked it when it was put there.
+/// Parses the text as a document from the catalog, which was validated when it was stored.
 fn kept(text: &str) {
     let Ok(document) = SourceDocument::from_json(text) else {
         return;
     };
     let Ok(json) = document.to_json() else { return };
-    let again = SourceDocument::from_json(&json).expect("what was written");
-    assert_eq!(again.to_json().expect("the same"), json);
-    let yaml = document.to_yaml().expect("what has a JSON form");
+    let again = SourceDocument::from_json(&json).expect("the serialised form parses");
+    assert_eq!(again.to_json().expect("a reparsed document"), json);
+    let yaml = document.to_yaml().expect("a document with a JSON form");
     if let Ok(again) = document::parse(&yaml) {
-        assert_eq!(source(&again).to_json().expect("the same"), json);
+        assert_eq!(source(&again).to_json().expect("a reparsed document"), json);
     }
 }
 
-/// The text as a path and as a pattern: YAML has a form of every text that means the same.
+/// Uses the text as a path and as a pattern. YAML must be able to represent any text without changing it.
 fn held(text: &str) {
     let root = format!("/{text}");
     let files = serde_json::json!({ "roots": [root], "exclude": [text] });
@@ -110,7 +110,7 @@ fn held(text: &str) {
     let yaml = document.to_yaml().expect("a document");
     let is_path = !text.contains('\0') && !text.split('/').any(|name| matches!(name, "." | ".."));
     if is_path && (1..4096).contains(&text.len()) {
-        let again = document::parse(&yaml).expect("what was written");
+        let again = document::parse(&yaml).expect("the serialised form parses");
         assert_eq!(source(&again).to_json().ok(), document.to_json().ok(), "{yaml}");
     } else {
         assert!(document::parse(&yaml).is_err());
@@ -125,7 +125,7 @@ fn source(documents: &[Document]) -> &SourceDocument {
     }
 }
 
-/// The text as a rate.
+/// Parses the text as a rate.
 fn rate(text: &str) {
     let quoted = serde_json::Value::from(text);
     let yaml = format!("kind: Source\nname: a/b\nfiles: {{roots: [/a]}}\nlimits: {{bandwidth: {quoted}}}");
@@ -139,33 +139,33 @@ fn rate(text: &str) {
         limits.expect("a limit").bandwidth
     };
     assert!(bounds.contains(&rate(source(&read))));
-    // White space around a number means nothing.
+    // Whitespace around a number is ignored.
     let bare = text.trim();
     assert!(
         bare.parse().is_ok_and(|bytes: u64| bytes == rate(source(&read)))
             || !bare.ends_with(char::is_numeric)
     );
     let written = source(&read).to_yaml().expect("a checked document");
-    let again = document::parse(&written).expect("what was written");
+    let again = document::parse(&written).expect("the serialised form parses");
     assert_eq!(rate(source(&again)), rate(source(&read)), "{written}");
 }
 
 fn address(text: &str) {
-    let alone = snapshot_id(text);
+    let parsed_id = snapshot_id(text);
     let Ok(address) = text.parse::<Address>() else {
-        assert!(alone.is_err() || !text.contains('@'));
+        assert!(parsed_id.is_err() || !text.contains('@'));
         return;
     };
     let at = match address.at {
         At::Latest => "latest".to_owned(),
         At::Snapshot(id) => {
-            assert_eq!(alone.expect("an id"), (Some(address.source.clone()), id));
+            assert_eq!(parsed_id.expect("an id"), (Some(address.source.clone()), id));
             id.to_string()
         }
         At::Time(time) => {
-            let time = i64::try_from(time).expect("a time that was read");
+            let time = i64::try_from(time).expect("a parsed time");
             let time = jiff::Timestamp::from_millisecond(time);
-            time.expect("a time that was read").to_string()
+            time.expect("a parsed time").to_string()
         }
     };
     let again: Address = format!("{}@{at}", address.source).parse().expect("an address");

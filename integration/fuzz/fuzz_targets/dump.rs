@@ -1,4 +1,4 @@
-//! Any bytes as a copy of the whole catalog: an error, or rows that end where the file ends.
+//! Fuzzes the reader of catalog dumps. Arbitrary bytes must yield an error, or rows that fit within the file.
 
 #![no_main]
 

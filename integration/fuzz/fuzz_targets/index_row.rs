@@ -1,5 +1,5 @@
-//! Any bytes as a row of the chunk index: an error, or places that are written as the same bytes; and keys that
-//! keep vaults apart and stand in the order of the ids.
+//! Fuzzes the rows and keys of the chunk index. Arbitrary bytes must fail to decode or re-encode to the same bytes.
+//! Keys must separate vaults and sort in the order of the IDs.
 
 #![no_main]
 
@@ -7,16 +7,16 @@ use holdfast_controller::index::rows::{self, Row};
 use holdfast_core::ChunkId;
 use libfuzzer_sys::fuzz_target;
 
-/// Bytes of one place, as the layout has been since its first version.
+/// Encoded length of one chunk location, unchanged since the first version of the layout.
 const ROW_LEN: usize = 12;
-/// Bytes of a vault's number and of an id.
+/// Length of a vault number plus a chunk ID.
 const PLACE_LEN: usize = 4 + 32;
 
 fuzz_target!(|bytes: &[u8]| {
     match rows::decode(bytes) {
         Ok(places) => {
             assert_eq!(places.len() * ROW_LEN, bytes.len());
-            assert_eq!(rows::encode(&places), bytes, "one list has one form");
+            assert_eq!(rows::encode(&places), bytes, "the encoding is canonical");
         }
         Err(_) => assert_ne!(bytes.len() % ROW_LEN, 0),
     }
@@ -24,12 +24,12 @@ fuzz_target!(|bytes: &[u8]| {
     keys(bytes);
 });
 
-/// The bytes as numbers: what is read is what was written, and one place more is one place more.
+/// Builds rows from the bytes, and checks that they round-trip and that a new row is simply appended.
 fn written(bytes: &[u8]) {
     let (numbers, _) = bytes.as_chunks::<4>();
     let number = |bytes: &[u8; 4]| u32::from_le_bytes(*bytes);
     let (triples, _) = numbers.as_chunks::<3>();
-    let places: Vec<Row> = triples
+    let locations: Vec<Row> = triples
         .iter()
         .map(|[pack, offset, len]| Row {
             pack: number(pack),
@@ -37,16 +37,16 @@ fn written(bytes: &[u8]) {
             len: number(len),
         })
         .collect();
-    let value = rows::encode(&places);
-    assert_eq!(rows::decode(&value).expect("what was written"), places);
-    if let Some((last, before)) = places.split_last() {
+    let value = rows::encode(&locations);
+    assert_eq!(rows::decode(&value).expect("encoded rows decode"), locations);
+    if let Some((last, before)) = locations.split_last() {
         let parts = [rows::encode(before), rows::encode(&[*last])].concat();
-        assert_eq!(parts, value, "a place is added behind the others");
-        assert!(rows::decode(&value[1..]).is_err(), "a part of a place");
+        assert_eq!(parts, value, "a row is appended after the others");
+        assert!(rows::decode(&value[1..]).is_err(), "a partial row is rejected");
     }
 }
 
-/// The bytes as two chunks, each with its vault's number.
+/// Reads the bytes as two chunk IDs with their vault numbers, and checks the order of their keys.
 fn keys(bytes: &[u8]) {
     let (chunks, _) = bytes.as_chunks::<PLACE_LEN>();
     let [one, other, ..] = chunks else { return };
@@ -55,5 +55,5 @@ fn keys(bytes: &[u8]) {
     let key = |(vault, id): (u32, ChunkId)| rows::key(vault, &id);
     let (one, other) = (chunk(one), chunk(other));
     assert_eq!(key(one).cmp(&key(other)), one.cmp(&other));
-    assert_eq!(key(one).len(), key(other).len(), "no key begins with another");
+    assert_eq!(key(one).len(), key(other).len(), "no key is a prefix of another");
 }

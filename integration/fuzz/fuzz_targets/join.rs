@@ -1,5 +1,5 @@
-//! Any text as what people hand over: a join token, a recovery kit, a cluster's seed, names, keys. An error,
-//! or a value that is written again so that it reads the same.
+//! Fuzzes the parsers of text that users supply: join tokens, recovery kits, cluster seeds, names and keys. Arbitrary
+//! text must either fail to parse or survive a round trip.
 
 #![no_main]
 
@@ -27,7 +27,7 @@ fuzz_target!(|bytes: &[u8]| {
         kit(&text);
     }
     if let Ok(seed) = ClusterSeed::from_toml(text) {
-        let again = ClusterSeed::from_toml(&seed.to_toml().expect("a seed")).expect("what was written");
+        let again = ClusterSeed::from_toml(&seed.to_toml().expect("a seed")).expect("the serialised form parses");
         assert_eq!((again.cluster, again.name), (seed.cluster, seed.name));
         assert_eq!(again.admin_public_keys, seed.admin_public_keys);
     }
@@ -45,7 +45,7 @@ fn token(text: &str) {
     let Ok(token) = JoinToken::from_text(text) else {
         return;
     };
-    // Long lists of addresses, base64 and all, may pass the bound on texts.
+    // With a long list of addresses, the base64 form may exceed the length limit for tokens.
     let Ok(again) = JoinToken::from_text(&token.to_text()) else {
         assert!(token.to_text().len() > 16 * 1024);
         return;
@@ -53,7 +53,7 @@ fn token(text: &str) {
     assert_eq!(again.to_text(), token.to_text());
     assert!(
         token.unwrap(text.as_bytes()).is_err(),
-        "unwrapped what nobody wrapped"
+        "unwrapped data that was never wrapped"
     );
 }
 
@@ -61,7 +61,7 @@ fn kit(text: &str) {
     let Ok(kit) = RecoveryKit::from_text(text) else {
         return;
     };
-    let again = RecoveryKit::from_text(&kit.to_text()).expect("what was written");
+    let again = RecoveryKit::from_text(&kit.to_text()).expect("the serialised form parses");
     assert_eq!(again.to_text(), kit.to_text());
 }
 
@@ -70,7 +70,7 @@ fn reads_again<T: FromStr + Display + PartialEq>(text: &str) {
         let again = value.to_string().parse::<T>();
         assert!(
             again.is_ok_and(|again| again == value),
-            "it reads as something else"
+            "the value changed in a round trip"
         );
     }
 }

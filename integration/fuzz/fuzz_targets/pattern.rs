@@ -1,8 +1,8 @@
-//! Any bytes as a pattern of a restore and the paths that it is held against: it fits what a plain table of
-//! all possibilities says, also on the way there, and a path that is meant as it is fits itself alone.
+//! Fuzzes restore patterns with arbitrary patterns and paths. The matcher must agree with a simple dynamic-programming
+//! reference for every prefix of a path, and an escaped path must match only itself.
 //!
-//! The time that one match takes is bounded by libFuzzer's own limit: among the seeds are patterns for which a
-//! walk that tries everything would need years.
+//! libFuzzer's own timeout bounds the time of a match. The seeds include patterns for which a backtracking matcher
+//! would need years.
 
 #![no_main]
 
@@ -14,7 +14,7 @@ use holdfast_restore::{
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    // A zero byte can be in no path.
+    // A zero byte cannot occur in a path, so it serves as the separator.
     let mut paths = bytes.split(|byte| *byte == 0);
     let pattern = paths.next().unwrap_or_default();
     for path in paths.take(4) {
@@ -26,7 +26,7 @@ fuzz_target!(|bytes: &[u8]| {
     path(pattern);
 });
 
-/// What was reached after each name, beginning before the first.
+/// The matcher's state before the first name and after each name.
 fn walked(pattern: &Pattern, names: &[Vec<u8>]) -> Vec<Reached> {
     let mut reached = vec![pattern.start()];
     for name in names {
@@ -36,36 +36,36 @@ fn walked(pattern: &Pattern, names: &[Vec<u8>]) -> Vec<Reached> {
     reached
 }
 
-/// The pattern and the path beside the table.
+/// Compares the matcher with the reference implementation for one pattern and path.
 fn compare(pattern: &[u8], path: &[u8]) {
     let (steps, names) = (steps(pattern), names(path));
     let expected = table(&steps, &names);
     let reached = walked(&Pattern::new(pattern), &names);
     assert_eq!(reached.len(), expected.len());
-    for (depth, (reached, (fits, alive))) in reached.iter().zip(expected).enumerate() {
-        let met = (reached.is_match(), reached.is_alive());
-        assert_eq!(met, (fits, alive), "{:?}", names.get(..depth));
+    for (depth, (reached, (is_match, alive))) in reached.iter().zip(expected).enumerate() {
+        let actual = (reached.is_match(), reached.is_alive());
+        assert_eq!(actual, (is_match, alive), "{:?}", names.get(..depth));
     }
 }
 
-/// A path that is meant as it is: fits itself, neither what is above nor what is below nor what is beside it.
+/// Checks that an escaped path matches itself, but not its ancestors, children or siblings.
 fn literal(path: &[u8]) {
-    let below = names(path);
+    let components = names(path);
     let pattern = Pattern::new(&escaped(path));
-    let mut reached = walked(&pattern, &below);
-    let end = reached.pop().expect("the beginning");
+    let mut reached = walked(&pattern, &components);
+    let end = reached.pop().expect("the initial state");
     assert!(end.is_match() && !end.is_alive());
-    assert!(reached.iter().all(|above| !above.is_match() && above.is_alive()));
+    assert!(reached.iter().all(|ancestor| !ancestor.is_match() && ancestor.is_alive()));
     assert!(!pattern.next(&end, b"x").is_match());
-    if let (Some(above), Some(last)) = (reached.last(), below.last()) {
+    if let (Some(ancestor), Some(last)) = (reached.last(), components.last()) {
         for other in [&[&last[..], b"x"].concat(), &last[1..]] {
-            assert!(!pattern.next(above, other).is_match());
+            assert!(!pattern.next(ancestor, other).is_match());
         }
     }
     assert_eq!(is_pattern(path), escaped(path) != path);
 }
 
-/// Names and paths are each other's inverse, and what is shown can do no harm to a terminal.
+/// Checks that splitting and joining a path are inverses, and that its displayed form is safe for a terminal.
 fn path(path: &[u8]) {
     let parts = names(path);
     let joined = parts
@@ -78,7 +78,7 @@ fn path(path: &[u8]) {
     assert_eq!(holdfast_restore::shown(shown.as_bytes()), shown);
 }
 
-/// The path with a backslash before whatever else would be a wildcard.
+/// The path with every wildcard character escaped by a backslash.
 fn escaped(path: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(path.len());
     for byte in path {
@@ -90,14 +90,14 @@ fn escaped(path: &[u8]) -> Vec<u8> {
     escaped
 }
 
-/// A part of a name's pattern.
+/// One element of the pattern for a name.
 enum Token<'p> {
     Any,
     One,
     This(&'p [u8]),
 }
 
-/// A part of a path's pattern.
+/// One component of the pattern for a path.
 enum Step<'p> {
     AnyDepth,
     Name(Vec<Token<'p>>),
@@ -128,67 +128,68 @@ fn tokens(name: &[u8]) -> Vec<Token<'_>> {
     tokens
 }
 
-/// Characters; of what is no UTF-8, bytes.
+/// Splits text into UTF-8 characters. Each invalid byte counts as one character.
 fn characters(text: &[u8]) -> Vec<&[u8]> {
-    let mut ends = Vec::new();
+    let mut lengths = Vec::new();
     for chunk in text.utf8_chunks() {
-        ends.extend(chunk.valid().chars().map(char::len_utf8));
-        ends.extend(chunk.invalid().iter().map(|_| 1));
+        lengths.extend(chunk.valid().chars().map(char::len_utf8));
+        lengths.extend(chunk.invalid().iter().map(|_| 1));
     }
     let mut rest = text;
-    ends.into_iter()
+    lengths.into_iter()
         .map(|len| {
-            let (character, behind) = rest.split_at(len);
-            rest = behind;
+            let (character, after) = rest.split_at(len);
+            rest = after;
             character
         })
         .collect()
 }
 
-/// For each number of names: whether all steps fit so many, and whether more names may fit.
+/// The reference matcher. For each prefix of `names`, returns whether the pattern matches it, and whether a longer path
+/// could match.
 fn table(steps: &[Step<'_>], names: &[Vec<u8>]) -> Vec<(bool, bool)> {
     let names: Vec<_> = names.iter().map(|name| characters(name)).collect();
-    // By the number of names: whether the steps so far fit them.
-    let mut fit = vec![false; names.len() + 1];
-    fit[0] = true;
+    // Indexed by the number of names: whether the steps so far match them.
+    let mut matched = vec![false; names.len() + 1];
+    matched[0] = true;
     let mut alive = vec![false; names.len() + 1];
     for (at, step) in steps.iter().enumerate() {
         let is_last = at + 1 == steps.len();
-        let before = fit;
-        fit = vec![false; names.len() + 1];
+        let before = matched;
+        matched = vec![false; names.len() + 1];
         for n in 0..=names.len() {
             alive[n] |= before[n];
-            fit[n] = match step {
-                // What is below a directory, but not the directory.
+            matched[n] = match step {
+                // A trailing `**` matches the contents of a directory, but not the directory itself.
                 Step::AnyDepth if is_last => before[..n].contains(&true),
                 Step::AnyDepth => before[..=n].contains(&true),
                 Step::Name(tokens) => n > 0 && before[n - 1] && name_fits(tokens, &names[n - 1]),
             };
             if matches!(step, Step::AnyDepth) {
-                alive[n] |= fit[n];
+                alive[n] |= matched[n];
             }
         }
     }
-    fit.into_iter().zip(alive).collect()
+    matched.into_iter().zip(alive).collect()
 }
 
 fn name_fits(tokens: &[Token<'_>], name: &[&[u8]]) -> bool {
-    // By the number of characters: whether the tokens so far fit them.
-    let mut fit = vec![false; name.len() + 1];
-    fit[0] = true;
+    // Indexed by the number of characters: whether the tokens so far match them.
+    let mut matched = vec![false; name.len() + 1];
+    matched[0] = true;
     for token in tokens {
-        let before = fit;
-        fit = vec![false; name.len() + 1];
+        let before = matched;
+        matched = vec![false; name.len() + 1];
         let mut any = false;
         for n in 0..=name.len() {
             any |= before[n];
             let stepped = n > 0 && before[n - 1];
-            fit[n] = match token {
+            matched[n] = match token {
                 Token::Any => any,
                 Token::One => stepped,
                 Token::This(character) => stepped && name[n - 1] == *character,
             };
         }
     }
-    fit[name.len()]
+    matched[name.len()]
 }

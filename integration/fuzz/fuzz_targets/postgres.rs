@@ -1,4 +1,5 @@
-//! Any bytes as a file of a PostgreSQL cluster: settings that include themselves, a history, a label, a segment of WAL.
+//! Fuzzes the parsers of PostgreSQL's files, such as configuration files that include themselves, timeline histories,
+//! backup labels and WAL segments.
 
 #![no_main]
 
@@ -13,7 +14,7 @@ use std::{
     path::Path,
 };
 
-/// Every file has this content, and every directory two files.
+/// A fake file system in which every file has this content and every directory has two files.
 struct Everywhere<'a>(&'a [u8]);
 
 impl ConfigFiles for Everywhere<'_> {

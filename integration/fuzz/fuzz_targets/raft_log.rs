@@ -1,5 +1,5 @@
-//! Any bytes as a segment of the Raft log, and any entries cut anywhere: what is read is what was written up
-//! to the cut, and lies inside of the bytes.
+//! Fuzzes the segment parser of the Raft log with arbitrary bytes, and with valid segments that are truncated anywhere.
+//! The result must stay within the input, and must equal the frames written before the cut.
 
 #![no_main]
 
@@ -22,23 +22,24 @@ fuzz_target!(|bytes: &[u8]| {
 fn check(bytes: &[u8], found: Result<Option<Scan>, holdfast_controller::Error>) {
     let Ok(Some(found)) = found else { return };
     assert!((SEGMENT_HEADER_LEN..=bytes.len()).contains(&found.end));
-    let mut again = segment_header(NUMBER).to_vec();
+    let mut reencoded = segment_header(NUMBER).to_vec();
     for frame in &found.frames {
         match frame {
-            Frame::VoidFrom(index) => again.extend_from_slice(&encode_void_from(*index)),
-            Frame::Entries(places) => {
-                let records: Vec<&[u8]> = places.iter().map(|(at, len)| &bytes[*at..at + len]).collect();
-                let starts = places.iter().map(|(at, _)| *at);
-                let (frame, offsets) = encode_entries(&records).expect("a frame that was read");
-                assert!(starts.eq(offsets.iter().map(|offset| again.len() + offset)));
-                again.extend_from_slice(&frame);
+            Frame::VoidFrom(index) => reencoded.extend_from_slice(&encode_void_from(*index)),
+            Frame::Entries(locations) => {
+                let records: Vec<&[u8]> = locations.iter().map(|(at, len)| &bytes[*at..at + len]).collect();
+                let starts = locations.iter().map(|(at, _)| *at);
+                let (frame, offsets) = encode_entries(&records).expect("a parsed frame encodes");
+                assert!(starts.eq(offsets.iter().map(|offset| reencoded.len() + offset)));
+                reencoded.extend_from_slice(&frame);
             }
         }
     }
-    assert_eq!(again.len(), found.end, "frames follow each other");
+    assert_eq!(reencoded.len(), found.end, "frames follow each other");
 }
 
-/// The bytes as a script: entries of these lengths, and where the disk ended.
+/// Reads the input as a truncation point and a list of entry lengths, writes that segment, and checks the truncated
+/// result.
 fn written(script: &[u8]) {
     let [cut, lengths @ ..] = script else { return };
     let mut segment = segment_header(NUMBER).to_vec();
@@ -53,9 +54,9 @@ fn written(script: &[u8]) {
         ends.push(segment.len());
     }
     let cut = SEGMENT_HEADER_LEN + (segment.len() - SEGMENT_HEADER_LEN) * usize::from(*cut) / 255;
-    let whole = ends.iter().filter(|end| **end <= cut).count() - 1;
+    let complete_frames = ends.iter().filter(|end| **end <= cut).count() - 1;
     let found = scan(&segment[..cut], NUMBER, true)
-        .expect("only torn")
+        .expect("a torn end is not corruption")
         .expect("a header");
-    assert_eq!((found.frames.len(), found.end), (whole, ends[whole]));
+    assert_eq!((found.frames.len(), found.end), (complete_frames, ends[complete_frames]));
 }

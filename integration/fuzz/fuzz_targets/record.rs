@@ -1,5 +1,5 @@
-//! Any bytes as a record of the catalog or an entry of the Raft log: an error, or a record that is written
-//! again so that it reads the same.
+//! Fuzzes the decoding of catalog records and Raft log entries. Arbitrary bytes must either fail to decode or survive a
+//! round trip.
 
 #![no_main]
 
@@ -43,7 +43,7 @@ fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
     let Ok(record) = kv::decode::<T>(bytes) else {
         return;
     };
-    let encoded = kv::encode(&record).expect("what was read");
-    let decoded: T = kv::decode(&encoded).expect("what was written");
-    assert_eq!(kv::encode(&decoded).expect("the same"), encoded);
+    let encoded = kv::encode(&record).expect("a decoded record encodes");
+    let decoded: T = kv::decode(&encoded).expect("an encoded record decodes");
+    assert_eq!(kv::encode(&decoded).expect("the record encodes again"), encoded);
 }

@@ -1,4 +1,5 @@
-//! Any bytes as the messages of a PostgreSQL WAL sender, a timeline history to resume from, and `synchronous_standby_names`.
+//! Fuzzes the parsers of PostgreSQL WAL sender messages, of a timeline history to resume streaming from, and of
+//! `synchronous_standby_names`.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! Any text as a name, an object of a store, a configuration file: an error, or what reads the same when it is written
-//! again.
+//! Fuzzes the parsers of names, IDs, store object names and configuration files. Arbitrary text must fail or parse
+//! cleanly, and names and IDs must survive a round trip.
 
 #![no_main]
 
@@ -29,8 +29,8 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 fn same<T: FromStr + Display + PartialEq>(text: &str) {
-    if let Ok(read) = text.parse::<T>() {
-        let again = read.to_string().parse::<T>();
-        assert!(again.is_ok_and(|again| again == read), "{text:?}");
+    if let Ok(parsed) = text.parse::<T>() {
+        let again = parsed.to_string().parse::<T>();
+        assert!(again.is_ok_and(|again| again == parsed), "{text:?}");
     }
 }

@@ -1,11 +1,11 @@
-//! What the targets share: texts with their checksums in order, and a file in memory.
+//! Helpers shared by the fuzz targets: builders of tokens and kits with valid checksums, and an in-memory file.
 
 #![forbid(unsafe_code)]
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use std::{fs, path::PathBuf};
 
-/// A join token whose JSON object is these bytes, with its checksum.
+/// Builds a join token with a valid checksum whose JSON object is these bytes.
 #[must_use]
 pub fn forged_token(json: &[u8]) -> String {
     let body = format!("holdfast-join-1.{}", URL_SAFE_NO_PAD.encode(json));
@@ -13,8 +13,8 @@ pub fn forged_token(json: &[u8]) -> String {
     format!("{body}.{check}")
 }
 
-/// A recovery kit of these lines, with its checksum: `None` when they are not of the form `key: value`, one
-/// to a line, with nothing around either.
+/// Builds a recovery kit with a valid checksum from these lines. Returns `None` unless every line has the form `key:
+/// value`, with no extra whitespace.
 #[must_use]
 pub fn forged_kit(lines: &str) -> Option<String> {
     let mut text = String::from("holdfast-recovery-kit: 1\n");
@@ -38,10 +38,10 @@ pub fn forged_kit(lines: &str) -> Option<String> {
     Some(text + "check: " + &check + "\n")
 }
 
-/// A file in memory of that content, for decoders that take a path; the same one each time.
+/// Writes `bytes` to an in-memory file, for decoders that take a path. The same `name` always yields the same path.
 ///
 /// # Panics
-/// When it cannot be written.
+/// When the file cannot be written.
 #[must_use]
 pub fn file_of(name: &str, bytes: &[u8]) -> PathBuf {
     let path = PathBuf::from(format!("/dev/shm/holdfast-fuzz-{}-{name}", std::process::id()));

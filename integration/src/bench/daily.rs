@@ -1,6 +1,7 @@
-//! A hundred days of an image of which 1 % is rewritten each day: what each day stores, and how the
-//! patches that gather in segments slow a restore down. Ours alone: the bound on chunks in one segment is
-//! chosen by this.
+//! Simulates 100 daily backups of an image of which 1% is rewritten each day. It measures how much each day stores, and
+//! how the patches that accumulate in segments slow down a restore.
+//!
+//! Only Holdfast is measured. The results determine the limit on the number of chunks in one segment.
 
 use super::{
     holdfast::Holdfast,
@@ -11,31 +12,31 @@ use super::{
 use crate::dataset::image;
 use std::{fs, path::Path, time::Instant};
 
-/// Days.
+/// Number of simulated days.
 const DAYS: u64 = 100;
 /// Days after which the latest snapshot is restored.
 const RESTORED: [u64; 7] = [1, 10, 25, 50, 64, 75, 100];
 
-/// One day.
+/// The measurements of one day's backup.
 #[derive(Debug)]
 struct Day {
     stored: u64,
     seconds: f64,
 }
 
-/// Runs it and prints a table.
+/// Runs the benchmark and prints a table.
 ///
 /// # Errors
-/// When something fails, or a restore differs from the image.
+/// If a step fails, or a restore differs from the image.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
     let spec = image::Spec {
         seed: plan.seed,
         pages: ((image::Spec::large(0).pages as f64 * plan.scale / 4.0) as u64).max(8192),
     };
-    let place = Place::take(plan, spec.bytes(), spec.bytes())?;
-    let source = place.dir.join("image");
+    let work_dir = Place::take(plan, spec.bytes(), spec.bytes())?;
+    let source = work_dir.dir.join("image");
     image::make(spec, &source)?;
-    let mut holdfast = Holdfast::new(&source, &place.dir);
+    let mut holdfast = Holdfast::new(&source, &work_dir.dir);
     holdfast.prepare()?;
     holdfast.backup(Step::First)?;
     let mut days = Vec::new();
@@ -57,9 +58,11 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
             seconds: start.elapsed().as_secs_f64(),
         });
         if RESTORED.contains(&day) {
-            let seconds = restore(&mut holdfast, &place.restores, &source)?;
-            let since = &days[reported..];
-            let per_day = |of: fn(&Day) -> f64| since.iter().map(of).sum::<f64>() / since.len() as f64;
+            let seconds = restore(&mut holdfast, &work_dir.restores, &source)?;
+            let unreported = &days[reported..];
+            let per_day = |metric: fn(&Day) -> f64| {
+                unreported.iter().map(metric).sum::<f64>() / unreported.len() as f64
+            };
             println!(
                 "| {day} | {:.1} | {:.1} | {:.2} | {seconds:.2} |",
                 changed as f64 / 1e6,
@@ -72,15 +75,15 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     holdfast.finish()
 }
 
-fn restore(holdfast: &mut Holdfast, below: &Path, source: &Path) -> anyhow::Result<f64> {
-    let to = below.join("to");
-    fs::create_dir_all(&to)?;
-    let (cost, restored) = holdfast.restore(&to)?;
-    let same = std::process::Command::new("cmp")
+fn restore(holdfast: &mut Holdfast, parent: &Path, source: &Path) -> anyhow::Result<f64> {
+    let target = parent.join("to");
+    fs::create_dir_all(&target)?;
+    let (cost, restored) = holdfast.restore(&target)?;
+    let comparison = std::process::Command::new("cmp")
         .arg(source)
         .arg(&restored)
         .status()?;
-    anyhow::ensure!(same.success(), "the restore differs from the image");
-    fs::remove_dir_all(&to)?;
+    anyhow::ensure!(comparison.success(), "the restore differs from the image");
+    fs::remove_dir_all(&target)?;
     Ok(cost.wall_s)
 }

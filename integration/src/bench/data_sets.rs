@@ -1,29 +1,29 @@
-//! The data that is backed up, and how it changes from round to round.
+//! The benchmark's data sets, and how each changes between backups.
 
 use super::{peers::Step, run::Plan};
 use crate::dataset::{edit, image, long_text, many, tree};
 use std::path::Path;
 
-/// One insertion into so many bytes of text between two backups: a thousand into the full text.
+/// Bytes of text per insertion between two backups. The full-size text gets a thousand insertions.
 const BYTES_PER_INSERTION: u64 = (1 << 30) / 1_000;
-/// Share of the image's pages that are rewritten between two backups.
+/// Fraction of the image's pages that are rewritten between two backups.
 const REWRITTEN: f64 = 0.01;
 
-/// Data of one kind and how it changes.
+/// A data set.
 #[derive(Debug)]
 pub(super) enum Data {
-    /// Files as a source repository has them.
+    /// A tree of files like a source code repository.
     Tree(tree::Maker),
     /// A disk image of pages.
     Image(image::Spec),
-    /// One long text.
+    /// One long text file.
     Text(long_text::Maker),
     /// Very many tiny files.
     Many(many::Spec),
 }
 
 impl Data {
-    /// All kinds at the plan's scale.
+    /// All data sets at the configured scale.
     pub(super) fn all(plan: &Plan) -> Vec<Self> {
         let (seed, scaled) = (plan.seed, |full: u64| (full as f64 * plan.scale) as u64);
         vec![
@@ -55,15 +55,15 @@ impl Data {
         }
     }
 
-    /// Whether it is measured without peers unless some are asked for: they would take hours.
+    /// Whether only Holdfast is measured by default, because the other tools would take hours.
     pub(super) fn is_ours_alone(&self) -> bool {
         matches!(self, Self::Many(_))
     }
 
-    /// Bytes that it takes on disk, about.
+    /// Approximate size on disk in bytes.
     pub(super) fn bytes_needed(&self) -> u64 {
         match self {
-            // Mean size of a file with some room.
+            // The mean file size plus a margin.
             Self::Tree(maker) => maker.files() * 24_000,
             Self::Image(spec) => spec.bytes(),
             Self::Text(maker) => maker.bytes(),
@@ -71,7 +71,7 @@ impl Data {
         }
     }
 
-    /// Makes it. Returns its bytes.
+    /// Creates the data at `path` and returns its size in bytes.
     pub(super) fn make(&self, path: &Path) -> anyhow::Result<u64> {
         match self {
             Self::Tree(maker) => Ok(maker.make(path)?.bytes),
@@ -81,7 +81,7 @@ impl Data {
         }
     }
 
-    /// Returns the bytes that changed.
+    /// Modifies the data and returns the number of changed bytes.
     pub(super) fn change(&self, path: &Path, version: u64) -> anyhow::Result<u64> {
         match self {
             Self::Tree(maker) => Ok(edit::edit(maker, path, version)?.bytes),
@@ -103,7 +103,7 @@ impl Data {
         }
     }
 
-    /// What the table calls a step.
+    /// The step's label in the table.
     pub(super) fn step_name(&self, step: Step) -> &'static str {
         match (self, step) {
             (_, Step::First) => "first",

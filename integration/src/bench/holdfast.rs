@@ -1,4 +1,5 @@
-//! Holdfast as it is deployed: an agent, mTLS, a controller, and the command line that asks.
+//! Holdfast as a benchmarked tool, set up as in production: an agent and a controller with mutual TLS, driven by
+//! `holdfastctl`.
 
 use super::{
     measure::{self, Cost, Resident},
@@ -10,12 +11,13 @@ use std::path::{Path, PathBuf};
 
 const SOURCE: &str = "bench/data";
 
-/// The default deployment, three controllers on this machine, and the programs in `HOLDFAST_BENCH_BASELINE`.
+/// The deployments that can be measured: the default one, three controllers on this machine, and the programs in
+/// `HOLDFAST_BENCH_BASELINE`.
 pub const VARIANTS: [&str; 3] = ["holdfast", CLUSTER, BASELINE];
 const CLUSTER: &str = "holdfast-cluster";
 const BASELINE: &str = "holdfast-baseline";
 
-/// One fresh cluster per repository.
+/// Holdfast under measurement. Each repository gets a new cluster.
 #[derive(Debug)]
 pub struct Holdfast {
     source: PathBuf,
@@ -26,7 +28,7 @@ pub struct Holdfast {
 }
 
 impl Holdfast {
-    /// For one source, with all files below `dir`.
+    /// Creates the tool for one source, with all its files below `dir`.
     #[must_use]
     pub fn new(source: &Path, dir: &Path) -> Self {
         Self {
@@ -38,7 +40,7 @@ impl Holdfast {
         }
     }
 
-    /// One of [`VARIANTS`].
+    /// Selects one of [`VARIANTS`].
     #[must_use]
     pub fn variant(self, variant: &'static str) -> Self {
         Self { variant, ..self }
@@ -74,7 +76,7 @@ impl Holdfast {
     }
 }
 
-/// The agent's settings of the engine, as in `level=1,workers=3`.
+/// Parses the agent's engine settings from text such as `level=1,workers=3`.
 fn pipeline(text: &str) -> anyhow::Result<Vec<(String, i64)>> {
     let setting = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
@@ -82,7 +84,9 @@ fn pipeline(text: &str) -> anyhow::Result<Vec<(String, i64)>> {
     };
     let settings = text.split(',').filter(|part| !part.is_empty());
     settings
-        .map(|part| setting(part).with_context(|| format!("HOLDFAST_BENCH_PIPELINE: {part:?} is no setting")))
+        .map(|part| {
+            setting(part).with_context(|| format!("HOLDFAST_BENCH_PIPELINE: {part:?} is not a valid setting"))
+        })
         .collect()
 }
 

@@ -1,4 +1,5 @@
-//! What a limit amounts to: bytes per second that the kernel counts, beside those that were asked for.
+//! Measures the accuracy of rate limits, by comparing the bytes per second that the kernel counts with the configured
+//! rate.
 
 use crate::{
     harness::{Cluster, Options},
@@ -15,28 +16,28 @@ use std::{
 
 const AGENT: &str = "bench";
 const SOURCE: &str = "bench/data";
-/// A run gets so long to come up to speed before it is measured.
+/// Time that a backup gets to reach its full speed before it is measured.
 const SETTLING: Duration = Duration::from_secs(2);
 
-/// What to measure.
+/// The settings of the benchmark.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// Directory for the data and the clusters.
     pub dir: std::path::PathBuf,
     /// Rates in MiB/s.
     pub rates: Vec<u64>,
-    /// How long each is measured.
+    /// How long each rate is measured.
     pub window: Duration,
     /// Seed of the data.
     pub seed: u64,
 }
 
-/// Which limit.
+/// The limit under test.
 #[derive(Debug, Clone, Copy)]
 enum Limit {
-    /// Seen at the controller, which writes what comes.
+    /// Measured at the controller, which writes the data that it receives.
     Bandwidth,
-    /// Seen at the agent.
+    /// Measured at the agent.
     ReadRate,
 }
 
@@ -48,7 +49,7 @@ impl Limit {
         }
     }
 
-    /// What the kernel has counted so far: neither side's own word is taken.
+    /// Bytes transferred so far. The kernel's counters are used, so that the result does not depend on Holdfast's own.
     fn moved(self, cluster: &Cluster) -> anyhow::Result<u64> {
         match self {
             Self::Bandwidth => counted(cluster.controller().pid(), "wchar:"),
@@ -57,32 +58,32 @@ impl Limit {
     }
 }
 
-/// Measures and prints a table.
+/// Runs the benchmark and prints a table.
 ///
 /// # Errors
-/// When something cannot be read, or a run ends before it was measured.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
+/// If a counter cannot be read, or a backup ends before it was measured.
+pub fn run(settings: &Plan) -> anyhow::Result<()> {
     let dir = tempfile::Builder::new()
         .prefix("holdfast-limits-")
-        .tempdir_in(&plan.dir)?;
+        .tempdir_in(&settings.dir)?;
     let root = dir.path().join("source");
     fs::create_dir(&root)?;
-    let fastest = plan.rates.iter().copied().max().context("no rates")?;
-    let seconds = (plan.window + SETTLING).as_secs() + 6;
+    let fastest = settings.rates.iter().copied().max().context("no rates")?;
+    let seconds = (settings.window + SETTLING).as_secs() + 6;
     println!("making {} MiB that do not compress …", fastest * seconds);
-    make(&root, fastest * seconds, plan.seed)?;
+    make(&root, fastest * seconds, settings.seed)?;
     println!(
         "| limit | wanted MiB/s | measured MiB/s | deviation | over s |\n| --- | --- | --- | --- | --- |"
     );
     for limit in [Limit::Bandwidth, Limit::ReadRate] {
-        for rate in &plan.rates {
-            let (measured, over) = measure(plan, dir.path(), &root, limit, *rate)?;
+        for rate in &settings.rates {
+            let (measured, elapsed) = measure(settings, dir.path(), &root, limit, *rate)?;
             let wanted = *rate as f64;
             println!(
                 "| {} | {wanted} | {measured:.2} | {:+.1} % | {:.1} |",
                 limit.name(),
                 (measured / wanted - 1.0) * 100.0,
-                over.as_secs_f64()
+                elapsed.as_secs_f64()
             );
         }
     }
@@ -100,8 +101,14 @@ fn make(root: &Path, mib: u64, seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn measure(plan: &Plan, dir: &Path, root: &Path, limit: Limit, rate: u64) -> anyhow::Result<(f64, Duration)> {
-    // A vault that knows nothing, so that all is sent.
+fn measure(
+    settings: &Plan,
+    dir: &Path,
+    root: &Path,
+    limit: Limit,
+    rate: u64,
+) -> anyhow::Result<(f64, Duration)> {
+    // A new cluster has an empty vault, so nothing is deduplicated and all data is sent.
     let mut cluster = Cluster::start_with(Options {
         base: Some(dir.to_path_buf()),
         log: Some("warn".into()),
@@ -117,14 +124,14 @@ fn measure(plan: &Plan, dir: &Path, root: &Path, limit: Limit, rate: u64) -> any
     });
     sleep(SETTLING);
     let (first, start) = (limit.moved(&cluster)?, Instant::now());
-    sleep(plan.window);
-    let (last, over) = (limit.moved(&cluster)?, start.elapsed());
+    sleep(settings.window);
+    let (last, elapsed) = (limit.moved(&cluster)?, start.elapsed());
     let state = cluster.job(&job)["state"].clone();
     anyhow::ensure!(state == "running", "the run is {state} before it was measured");
     let _ = cluster.ctl(["job", "cancel", &job]).ok();
     Ok((
-        (last - first) as f64 / f64::from(1 << 20) / over.as_secs_f64(),
-        over,
+        (last - first) as f64 / f64::from(1 << 20) / elapsed.as_secs_f64(),
+        elapsed,
     ))
 }
 
@@ -135,11 +142,11 @@ fn sleep(time: Duration) {
     }
 }
 
-/// A line of `/proc/PID/io`: bytes that a process passed to read or write calls.
-fn counted(pid: u32, line: &str) -> anyhow::Result<u64> {
+/// Reads a counter from `/proc/PID/io`: the bytes that a process passed to read or write calls.
+fn counted(pid: u32, key: &str) -> anyhow::Result<u64> {
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
-    let value = io.lines().find_map(|text| text.strip_prefix(line));
+    let value = io.lines().find_map(|text| text.strip_prefix(key));
     value
         .and_then(|value| value.trim().parse().ok())
-        .with_context(|| format!("/proc/{pid}/io has no {line}"))
+        .with_context(|| format!("/proc/{pid}/io has no {key}"))
 }

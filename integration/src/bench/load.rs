@@ -1,5 +1,5 @@
-//! What a backup costs the server's clients: transactions of pgbench in a second while nothing else runs, and while a backup
-//! does, ours with and without limits beside pgBackRest's.
+//! Measures the impact of a backup on a PostgreSQL server's clients. It compares pgbench's transactions per second with
+//! no backup, with Holdfast with and without limits, and with pgBackRest.
 
 use super::{measure, pgbackrest::PgBackRest, run::Plan, work_dirs::Place};
 use crate::{
@@ -14,16 +14,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// pgbench's scale: some 15 MB each.
+/// pgbench's scale factor; each unit is about 15 MB.
 const SCALE: u64 = 100;
-/// Clients of pgbench.
+/// Number of pgbench clients.
 const CLIENTS: &str = "8";
-/// How long is looked where no backup runs.
+/// How long throughput is measured when no backup runs.
 const WINDOW: Duration = Duration::from_secs(15);
-/// What an operator sets who wants clients to notice nothing.
+/// The limits that an operator would set so that clients do not notice the backup.
 const LIMITS: &str = "limits: {read_rate: 60MiB, cpu_weight: 1, io_class: idle}\n";
 
-/// Who runs a backup.
+/// The backup that runs alongside pgbench.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Beside {
     Nobody,
@@ -45,10 +45,10 @@ impl Beside {
     }
 }
 
-/// Runs it, and prints a table.
+/// Runs the benchmark and prints a table.
 ///
 /// # Errors
-/// A tool is missing or fails.
+/// If a tool is missing or fails.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
     let scale = ((SCALE as f64 * plan.scale) as u64).max(5);
     let bytes = scale * (16 << 20);
@@ -65,16 +65,16 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
         "| round | beside | transactions/s | of those alone | backup s |\n| --- | --- | --- | --- | --- |"
     );
     for round in 1..=plan.rounds {
-        let mut alone = 0.0;
-        for beside in Beside::ALL {
-            let (rate, took) = bench.measure(beside)?;
-            if beside == Beside::Nobody {
-                alone = rate;
+        let mut baseline_rate = 0.0;
+        for scenario in Beside::ALL {
+            let (rate, seconds) = bench.measure(scenario)?;
+            if scenario == Beside::Nobody {
+                baseline_rate = rate;
             }
             println!(
-                "| {round} | {} | {rate:.0} | {:.2} | {took:.1} |",
-                beside.name(),
-                rate / alone
+                "| {round} | {} | {rate:.0} | {:.2} | {seconds:.1} |",
+                scenario.name(),
+                rate / baseline_rate
             );
         }
     }
@@ -104,14 +104,14 @@ fn server(base: &Path, scale: u64) -> anyhow::Result<Server> {
 struct Bench {
     server: Server,
     base: PathBuf,
-    // After the server, which lies in it.
+    // Declared last, so that it is dropped after the server, whose files it contains.
     place: Place,
 }
 
 impl Bench {
-    /// Transactions in a second, and the seconds that were looked at.
-    fn measure(&self, beside: Beside) -> anyhow::Result<(f64, f64)> {
-        let backup = match beside {
+    /// Returns the transactions per second, and the duration of the measurement in seconds.
+    fn measure(&self, scenario: Beside) -> anyhow::Result<(f64, f64)> {
+        let backup = match scenario {
             Beside::Nobody => None,
             Beside::Ours => Some(self.ours("")),
             Beside::OursLimited => Some(self.ours(LIMITS)),
@@ -129,29 +129,32 @@ impl Bench {
             "--no-vacuum",
         ]);
         let load = Process::start("pgbench", command, None);
-        let done = || {
-            // Each transaction of pgbench takes one number; the statistics come late by up to seconds.
+        let transaction_count = || {
+            // Each pgbench transaction consumes one transaction ID. The server's statistics would lag by up to several
+            // seconds.
             self.server
                 .number("SELECT txid_snapshot_xmax(txid_current_snapshot())")
         };
-        let before = done();
-        wait::until("transactions", || (done() > before + 1000).then_some(()));
-        let (before, began) = (done(), Instant::now());
+        let before = transaction_count();
+        wait::until("transactions", || {
+            (transaction_count() > before + 1000).then_some(())
+        });
+        let (before, started) = (transaction_count(), Instant::now());
         match backup {
             None => {
                 let _ = wait::poll(WINDOW, || None::<()>);
             }
             Some((command, _cluster)) => {
-                measure::run(beside.name(), command, &[])?;
+                measure::run(scenario.name(), command, &[])?;
             }
         }
-        let took = began.elapsed().as_secs_f64();
-        let rate = (done() - before) as f64 / took;
+        let seconds = started.elapsed().as_secs_f64();
+        let rate = (transaction_count() - before) as f64 / seconds;
         load.kill();
-        Ok((rate, took))
+        Ok((rate, seconds))
     }
 
-    /// A backup into a new cluster.
+    /// Prepares a Holdfast backup into a new cluster.
     fn ours(&self, limits: &str) -> (Command, Option<Cluster>) {
         let mut cluster = Cluster::start_with(Options {
             base: Some(self.place.dir.clone()),
@@ -168,7 +171,7 @@ impl Bench {
         (command, Some(cluster))
     }
 
-    /// One into a new repository.
+    /// Prepares a pgBackRest backup into a new repository.
     fn theirs(&self) -> anyhow::Result<(Command, Option<Cluster>)> {
         let peer = PgBackRest::configure(&self.base, &self.server, "pgbackrest", "")?;
         peer.create(&self.server)?;

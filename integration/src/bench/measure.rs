@@ -1,4 +1,4 @@
-//! Wall time, CPU time and peak memory of commands and of processes that go on running.
+//! Measures the wall time, CPU time and peak memory of commands and of long-running processes.
 
 use crate::wait;
 use anyhow::{Context as _, bail};
@@ -12,40 +12,40 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A step that takes longer has hung.
+/// A step that takes longer than this is considered hung.
 const PATIENCE: Duration = Duration::from_secs(3600);
-/// How often the memory of short-lived processes is looked at.
+/// How often the memory of short-lived processes is sampled.
 const SAMPLE: Duration = Duration::from_millis(25);
 
-/// What one step cost.
+/// The resources that one step used.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Cost {
     /// Seconds from start to end.
     pub wall_s: f64,
     /// User and system CPU seconds of all processes together.
     pub cpu_s: f64,
-    /// Peak resident memory by process name, bytes.
+    /// Peak resident memory in bytes, by process name.
     pub peak_rss: BTreeMap<String, u64>,
-    /// CPU seconds by process name, where processes are told apart.
+    /// CPU seconds by process name, for the processes that are measured separately.
     pub cpu_by_process: BTreeMap<String, f64>,
-    /// What the command wrote to standard output.
+    /// The command's standard output.
     #[serde(skip)]
     pub stdout: String,
 }
 
-/// A process that was there before the step and stays after it, such as a server.
+/// A process that runs before and after the step, such as a server.
 #[derive(Debug, Clone)]
 pub struct Resident {
-    /// For the report.
+    /// Its name in the report.
     pub name: String,
     /// Its process id.
     pub pid: u32,
 }
 
-/// Runs `command` to its end and measures it, everything it starts, and `residents`.
+/// Runs `command` to completion and measures it, its descendants, and `residents`.
 ///
 /// # Errors
-/// It cannot be started, fails, or takes longer than an hour.
+/// If it cannot be started, fails, or takes longer than an hour.
 pub fn run(name: &str, mut command: Command, residents: &[Resident]) -> anyhow::Result<Cost> {
     let ticks = ticks_per_second();
     let before: Vec<u64> = residents
@@ -91,14 +91,14 @@ pub fn run(name: &str, mut command: Command, residents: &[Resident]) -> anyhow::
             String::from_utf8_lossy(&output.stderr)
         );
     }
-    let own = (reaped_ticks()? - children_before) as f64 / ticks;
+    let command_cpu = (reaped_ticks()? - children_before) as f64 / ticks;
     let mut cost = Cost {
         wall_s,
-        cpu_s: own,
+        cpu_s: command_cpu,
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         ..Cost::default()
     };
-    cost.cpu_by_process.insert(name.to_string(), own);
+    cost.cpu_by_process.insert(name.to_string(), command_cpu);
     for (process, peak) in peaks {
         let slot = cost.peak_rss.entry(process).or_default();
         *slot = (*slot).max(peak);
@@ -121,7 +121,7 @@ fn kill(pid: u32) {
     }
 }
 
-/// Notes the peaks of `root` and all its descendants. Processes of one name in one tree add up.
+/// Records the peak memory of `root` and all its descendants. Processes with the same name are summed.
 fn sample(root: u32, peaks: &mut BTreeMap<String, u64>) {
     let mut parents = BTreeMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -137,34 +137,34 @@ fn sample(root: u32, peaks: &mut BTreeMap<String, u64>) {
             );
         }
     }
-    let mut now: BTreeMap<String, u64> = BTreeMap::new();
+    let mut current: BTreeMap<String, u64> = BTreeMap::new();
     for pid in parents.keys().filter(|pid| descends(**pid, root, &parents)) {
         let name = fs::read_to_string(format!("/proc/{pid}/comm"))
             .unwrap_or_default()
             .trim()
             .to_string();
         if let Some(peak) = peak_rss(*pid) {
-            *now.entry(name).or_default() += peak;
+            *current.entry(name).or_default() += peak;
         }
     }
-    for (name, sum) in now {
+    for (name, sum) in current {
         let slot = peaks.entry(name).or_default();
         *slot = (*slot).max(sum);
     }
 }
 
 fn descends(pid: u32, root: u32, parents: &BTreeMap<u32, u32>) -> bool {
-    let mut at = pid;
-    while at > 1 {
-        if at == root {
+    let mut current = pid;
+    while current > 1 {
+        if current == root {
             return true;
         }
-        at = parents.get(&at).copied().unwrap_or(0);
+        current = parents.get(&current).copied().unwrap_or(0);
     }
     false
 }
 
-/// The fields of `/proc/PID/stat` after the name, which may hold spaces.
+/// The fields of `/proc/PID/stat` after the process name, which may contain spaces.
 fn stat_fields(pid: u32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let rest = text.rsplit_once(')')?.1;
@@ -173,8 +173,8 @@ fn stat_fields(pid: u32) -> Option<Vec<String>> {
 
 fn tick_fields(pid: u32, first: usize) -> anyhow::Result<u64> {
     let fields = stat_fields(pid).with_context(|| format!("process {pid} is gone"))?;
-    let field = |at: usize| -> anyhow::Result<u64> {
-        Ok(fields.get(at).context("a field of /proc/PID/stat")?.parse()?)
+    let field = |index: usize| -> anyhow::Result<u64> {
+        Ok(fields.get(index).context("a field of /proc/PID/stat")?.parse()?)
     };
     Ok(field(first)? + field(first + 1)?)
 }
@@ -184,7 +184,7 @@ fn cpu_ticks(pid: u32) -> anyhow::Result<u64> {
     tick_fields(pid, 11)
 }
 
-/// The same of all our children that ended and were waited for, theirs included: fields 16 and 17.
+/// User and system time, in ticks, of all reaped children of this process and their descendants: fields 16 and 17.
 fn reaped_ticks() -> anyhow::Result<u64> {
     tick_fields(std::process::id(), 13)
 }
@@ -193,7 +193,7 @@ fn ticks_per_second() -> f64 {
     rustix::param::clock_ticks_per_second() as f64
 }
 
-/// VmHWM of a process, bytes.
+/// The `VmHWM` of a process, in bytes.
 fn peak_rss(pid: u32) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
@@ -204,10 +204,10 @@ fn peak_rss(pid: u32) -> Option<u64> {
         .map(|kib| kib * 1024)
 }
 
-/// Reads all that lies below a path, so that the page cache holds it.
+/// Reads all files below a path, to load them into the page cache.
 ///
 /// # Errors
-/// When something cannot be read.
+/// When a file or directory cannot be read.
 pub fn read_all(path: &std::path::Path) -> io::Result<()> {
     let mut buffer = vec![0; 1 << 20];
     let mut pending = vec![path.to_path_buf()];
@@ -225,7 +225,7 @@ pub fn read_all(path: &std::path::Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Bytes in regular files below `dir`.
+/// The total size of the regular files below `dir`.
 #[must_use]
 pub fn stored_bytes(dir: &std::path::Path) -> u64 {
     let mut sum = 0;

@@ -1,4 +1,5 @@
-//! The peers as their users call them: encrypted, at their defaults; and plain copies as limits.
+//! The tools that Holdfast is compared with. Backup programs run as their users run them, encrypted and with default
+//! settings. Plain copy tools show the machine's limits.
 
 use super::measure::{self, Cost};
 use anyhow::{Context as _, bail};
@@ -10,19 +11,19 @@ use std::{
 
 /// One tool under measurement, with a fresh repository for one source.
 pub trait Tool {
-    /// Name in the table.
+    /// The tool's name in the table.
     fn name(&self) -> &'static str;
-    /// Whether it only shows what the machine can do, without encryption or deduplication.
+    /// Whether the tool only shows the machine's limit, without encryption or deduplication.
     fn is_limit(&self) -> bool {
         false
     }
-    /// Makes an empty repository; not measured.
+    /// Creates an empty repository. This is not measured.
     fn prepare(&mut self) -> anyhow::Result<()>;
-    /// Backs the source up. `None`: this tool has no such step.
+    /// Backs up the source. Returns `None` if this tool has no such step.
     fn backup(&mut self, step: Step) -> anyhow::Result<Option<Cost>>;
-    /// Restores the latest backup below `to`. Returns the cost and where the source's root is then.
+    /// Restores the latest backup below `to`. Returns the cost and the restored path of the source's root.
     fn restore(&mut self, to: &Path) -> anyhow::Result<(Cost, PathBuf)>;
-    /// Where what it restores from lies.
+    /// The path from which the tool restores.
     fn repository(&self) -> PathBuf;
     /// Bytes in the repository.
     fn stored(&self) -> u64;
@@ -30,21 +31,21 @@ pub trait Tool {
     fn finish(&mut self) -> anyhow::Result<()>;
 }
 
-/// Which backup of a source it is.
+/// The kinds of backup that are measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Step {
-    /// Into an empty repository.
+    /// The first backup, into an empty repository.
     First,
-    /// Nothing changed since.
+    /// A backup with no changes since the previous one.
     Unchanged,
-    /// After edits, or after pages were rewritten.
+    /// A backup after files were edited or pages were rewritten.
     Changed,
 }
 
-/// Peers by name.
+/// The names of the supported tools.
 pub const PEERS: &[&str] = &["restic", "borg", "rustic", "rsync", "cp", "tar-zstd"];
 
-/// A peer or limit for one source, with its files below `dir`.
+/// One of the other tools, set up for one source.
 #[derive(Debug)]
 pub struct Peer {
     name: &'static str,
@@ -52,17 +53,17 @@ pub struct Peer {
     repo: PathBuf,
     home: PathBuf,
     backups: u32,
-    /// rsync keeps no history: what it stored is what it sent.
+    /// Bytes that rsync has sent. It keeps no history, so this counts as its stored size.
     sent: u64,
 }
 
 const PASSWORD: &str = "bench";
 
 impl Peer {
-    /// `name` is one of [`PEERS`].
+    /// Creates the tool `name`, one of [`PEERS`], with its files below `dir`.
     ///
     /// # Errors
-    /// The program is not installed.
+    /// If the program is not installed.
     pub fn new(name: &'static str, source: &Path, dir: &Path) -> anyhow::Result<Self> {
         for program in name.split('-') {
             let found = std::env::var_os("PATH")
@@ -81,7 +82,7 @@ impl Peer {
         })
     }
 
-    /// A command whose caches and configuration stay inside the bench's directory.
+    /// A command whose caches and configuration stay inside the benchmark's directory.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command
@@ -125,10 +126,11 @@ impl Peer {
         let mut command = self.command("rsync");
         command.args(["-a", "--delete", "--stats"]);
         if step == Step::Changed && self.source.is_file() {
-            // Between two disks rsync copies whole files; this is what it would do over a wire.
+            // Between local disks rsync copies entire files. This makes it use delta transfer, as over a network.
             command.arg("--no-whole-file");
             if self.source_name() == Path::new("image") {
-                // Pages stay in their places; where content moves, writing in place destroys what it needs.
+                // Pages keep their offsets in the image. If content moved, writing in place would destroy blocks that
+                // rsync still needs.
                 command.arg("--inplace");
             }
         }
@@ -204,7 +206,7 @@ impl Tool for Peer {
                 command
             }
             "rsync" => return self.rsync(step).map(Some),
-            // A limit for restores alone.
+            // `cp` is a baseline for restores only.
             "cp" => return Ok(None),
             _ if step == Step::First => self.shell("tar -cf - \"$SOURCE\" | zstd -q -3 -T2 -o \"$ARCHIVE\""),
             _ => return Ok(None),

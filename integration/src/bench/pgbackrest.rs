@@ -1,4 +1,4 @@
-//! pgBackRest as its users set it: encrypted, zstd at its level 3, small files bundled, both cores.
+//! Runs pgBackRest with a typical configuration: encryption, zstd level 3, bundling of small files, and two processes.
 
 use crate::harness::{Output, Server, as_server};
 use std::{
@@ -7,17 +7,17 @@ use std::{
     process::Command,
 };
 
-/// One configuration over the repository of a directory.
+/// One pgBackRest configuration for the repository below `base`.
 pub(super) struct PgBackRest {
     base: PathBuf,
     config: PathBuf,
 }
 
 impl PgBackRest {
-    /// Writes its configuration `NAME.conf`, with `lines` more in the global section.
+    /// Writes the configuration file `NAME.conf`, adding `lines` to the global section.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// When the file cannot be written.
     pub fn configure(base: &Path, server: &Server, name: &str, lines: &str) -> anyhow::Result<Self> {
         let this = Self {
             base: base.to_path_buf(),
@@ -46,10 +46,10 @@ impl PgBackRest {
         Ok(this)
     }
 
-    /// An empty repository of this server.
+    /// Creates an empty repository for this server.
     ///
     /// # Errors
-    /// When the old one cannot be removed.
+    /// When the old repository cannot be removed.
     pub fn create(&self, server: &Server) -> anyhow::Result<()> {
         for dir in [self.repository(), self.work()] {
             if dir.exists() {
@@ -61,7 +61,7 @@ impl PgBackRest {
         Ok(())
     }
 
-    /// Where its backups and WAL lie.
+    /// The directory that holds the backups and WAL.
     pub fn repository(&self) -> PathBuf {
         self.base.join("pgbackrest-repository")
     }
@@ -70,7 +70,7 @@ impl PgBackRest {
         self.base.join("pgbackrest-work")
     }
 
-    /// A call, as the server's user.
+    /// Builds a `pgbackrest` command that runs as the server's user.
     pub fn command(&self, server: &Server, args: &[&str]) -> Command {
         let mut command = as_server(server, Path::new("pgbackrest"));
         command.arg(format!("--config={}", self.config.display()));
@@ -78,10 +78,10 @@ impl PgBackRest {
         command
     }
 
-    /// A call as the server makes it.
-    pub fn line(&self, what: &str) -> String {
+    /// A `pgbackrest` command line for the server itself to run.
+    pub fn line(&self, args: &str) -> String {
         format!(
-            "pgbackrest --config={} --stanza=main {what}",
+            "pgbackrest --config={} --stanza=main {args}",
             self.config.display()
         )
     }

@@ -1,6 +1,7 @@
-//! A PostgreSQL cluster, with pgBackRest and pg_basebackup beside, and `zstd` over the same files: full backup, one after
-//! scattered updates, restore to memory and to disk, restore in place over small damage, and the archiving of WAL that has
-//! piled up.
+//! Benchmarks PostgreSQL backups against pgBackRest, `pg_basebackup` and plain `zstd`.
+//!
+//! The steps are a full backup, a backup after scattered updates, restores to memory and to disk, an in-place restore
+//! over minor damage, and archiving a backlog of WAL.
 
 mod archive;
 mod restore;
@@ -22,21 +23,21 @@ use std::{
     time::Instant,
 };
 
-/// Rows of the full data: some 2.4 GB with their indexes.
+/// Number of rows at scale 1: about 2.4 GB including indexes.
 const ROWS: u64 = 9_000_000;
-/// Bytes that a row takes with its share of the indexes, for the room that is asked for.
+/// Bytes per row including its share of the indexes. Used to estimate the required disk space.
 const ROW_BYTES: u64 = 270;
-/// Rows that are updated between two backups, all over the table.
+/// Number of rows updated between two backups, spread over the whole table.
 const UPDATED: u64 = 5_000;
-/// Segments of WAL that wait to be archived, at the full scale.
+/// Number of WAL segments in the backlog at scale 1.
 const SEGMENTS: usize = 64;
-/// The tools, ours first.
+/// The measured tools, Holdfast first.
 const TOOLS: [Tool; 4] = [Tool::Holdfast, Tool::PgBackRest, Tool::BaseBackup, Tool::Zstd];
-/// As orders are: numbers, times, names that recur, and text that hardly compresses.
+/// SQL expressions for a typical order: numbers, timestamps, recurring names and barely compressible text.
 const ROW: &str = "i, 1 + i % 99991, now() - i * interval '1 second', (random() * 1e6)::numeric(12, 2), \
     (ARRAY['new','paid','packed','shipped','returned'])[1 + (random() * 4)::int], md5(i::text) || md5(random()::text), \
     'customer ' || (random() * 1e5)::int || ' asked for delivery by ' || (ARRAY['post','courier','rail'])[1 + (random() * 2)::int]";
-/// What the server needs for that.
+/// Lines appended to `postgresql.conf`.
 const SETTINGS: &str = "shared_buffers = '512MB'\nmax_wal_size = '32GB'\ncheckpoint_timeout = '1h'\nautovacuum = off\n\
     archive_mode = on\narchive_command = ''\nwal_level = replica\n";
 
@@ -45,7 +46,7 @@ enum Tool {
     Holdfast,
     PgBackRest,
     BaseBackup,
-    /// What the machine can do: the same files in one stream through its compressor.
+    /// The baseline for this machine: the same files piped through the compressor as one stream.
     Zstd,
 }
 
@@ -60,10 +61,10 @@ impl Tool {
     }
 }
 
-/// Runs it, and prints a table.
+/// Runs the benchmark and prints a table.
 ///
 /// # Errors
-/// A tool is missing or fails, or a restored cluster lacks rows.
+/// If a tool is missing or fails, or a restored cluster lacks rows.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
     let rows = ((ROWS as f64 * plan.scale) as u64).max(10_000);
     let segments = ((SEGMENTS as f64 * plan.scale) as usize).max(4);
@@ -71,9 +72,9 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     let names = TOOLS.iter().map(|tool| tool.name());
     plan.tools = Some(names.chain(archive::MORE).map(str::to_owned).collect());
     let wal = segments as u64 * (32 << 20);
-    let place = Place::take(&plan, rows * ROW_BYTES + wal, rows * ROW_BYTES + wal)?;
-    let began = Instant::now();
-    let base = place.dir.join("pg");
+    let dirs = Place::take(&plan, rows * ROW_BYTES + wal, rows * ROW_BYTES + wal)?;
+    let started = Instant::now();
+    let base = dirs.dir.join("pg");
     Server::make_dir(&base);
     let server = server(&base, rows)?;
     let mut bench = Bench {
@@ -83,8 +84,8 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
         server,
         rows,
         segments,
-        began,
-        place,
+        began: started,
+        place: dirs,
     };
     let wal = measure::stored_bytes(&bench.server.data().join("pg_wal"));
     let bytes = measure::stored_bytes(bench.server.data()) - wal;
@@ -110,7 +111,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A started server with the data.
+/// Starts a server and fills it with `rows` orders.
 fn server(base: &Path, rows: u64) -> anyhow::Result<Server> {
     let mut server = Server::init(base, "main");
     let path = server.data().join("postgresql.conf");
@@ -145,14 +146,14 @@ struct Bench {
     rows: u64,
     segments: usize,
     began: Instant,
-    // After the server, which lies in it.
+    // Declared after `server`, so that the server is dropped before its directory is removed.
     place: Place,
 }
 
 /// The repositories of one round.
 struct Round {
     cluster: Cluster,
-    /// What the server calls to archive by us.
+    /// The `archive_command` that archives through Holdfast.
     push: String,
     number: usize,
 }
@@ -183,10 +184,10 @@ impl Bench {
             log: Some("warn".into()),
             ..Options::default()
         });
-        let push = archiving::attach(&mut cluster, &self.server, &self.base);
+        let archive_command = archiving::attach(&mut cluster, &self.server, &self.base);
         let mut round = Round {
             cluster,
-            push,
+            push: archive_command,
             number,
         };
         let mut tools = TOOLS;
@@ -290,6 +291,7 @@ impl Bench {
     }
 }
 
+/// The long-running processes whose resource use counts towards `tool`.
 fn residents(tool: Tool, cluster: &Cluster, with_agent: bool) -> Vec<Resident> {
     if tool != Tool::Holdfast {
         return Vec::new();

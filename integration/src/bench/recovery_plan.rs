@@ -36,8 +36,8 @@ struct Step {
 /// If a command fails or restored data differs.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
     // The sources, the store and one restore.
-    let place = Place::take(plan, (3.2 * BYTES * plan.scale) as u64, 0)?;
-    let mut cluster = source::start_cluster(&place.dir);
+    let dirs = Place::take(plan, (3.2 * BYTES * plan.scale) as u64, 0)?;
+    let mut cluster = source::start_cluster(&dirs.dir);
     let steps = prepare(&mut cluster, plan)?;
     println!("| Round | Direct restores s | Plan s |\n| --- | --- | --- |");
     let (mut direct, mut planned) = (Vec::new(), Vec::new());

@@ -25,21 +25,21 @@ const BASELINE: &str =
 /// # Errors
 /// If a tool fails or restored data differs.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
-    let place = Place::take(plan, (6e9 * plan.scale) as u64, 0)?;
+    let dirs = Place::take(plan, (6e9 * plan.scale) as u64, 0)?;
     println!(
         "| keys | value B | RDB MB | baseline s | Holdfast s | ratio | agent MiB | first MB | second s | second/first | restore s |\n{}|",
         "| --- ".repeat(11)
     );
     for (value_len, keys) in DATA_SETS {
         let mut data = DataSet {
-            server: Server::start(&place.dir.join("source"), ""),
+            server: Server::start(&dirs.dir.join("source"), ""),
             keys: ((keys * plan.scale) as u64).max(100),
             value_len,
             rng: Rng::new(plan.seed),
         };
         data.write(&(0..data.keys).collect::<Vec<_>>())?;
         for round in 1..=plan.rounds {
-            measure_round(&mut data, &place.dir, round == plan.rounds)?;
+            measure_round(&mut data, &dirs.dir, round == plan.rounds)?;
         }
     }
     Ok(())

@@ -1,5 +1,6 @@
-//! Recovery of a PostgreSQL cluster through many segments of WAL: `wal fetch` beside pgBackRest's `archive-get`. The server's
-//! own work is the same for all, and part of the time.
+//! Benchmarks WAL replay over many segments: `wal fetch` against pgBackRest's `archive-get`.
+//!
+//! The measured time includes the server's own work, which is the same for every tool.
 
 use super::{
     measure::{self, Resident},
@@ -21,22 +22,22 @@ use std::{
     time::Instant,
 };
 
-/// Segments that are replayed, at the full scale.
+/// Number of segments to replay at scale 1.
 const SEGMENTS: usize = 200;
-/// Rows that fill some segments, so many at a time.
+/// Rows inserted per statement while the segments are filled.
 const ROWS: u64 = 200_000;
-/// As orders are.
+/// SQL expressions for a typical order.
 const ROW: &str = "i, now() - i * interval '1 second', (random() * 1e6)::numeric(12, 2), md5(i::text) || md5(random()::text), \
     'customer ' || (random() * 1e5)::int || ' asked for delivery by ' || (ARRAY['post','courier','rail'])[1 + (random() * 2)::int]";
-/// The tools, ours first. The last one only copies: the server's own work and little else.
+/// The measured tools, Holdfast first. `cp` is the baseline: it adds almost nothing to the server's own work.
 const TOOLS: [&str; 4] = ["holdfast", "pgbackrest", "pgbackrest async", "cp"];
-/// The point that every recovery goes to.
+/// The restore point at which every replay stops.
 const POINT: &str = "bench_end";
 
-/// Runs it, and prints a table.
+/// Runs the benchmark and prints a table.
 ///
 /// # Errors
-/// A tool is missing or fails, or a recovery does not reach the point.
+/// If a tool is missing or fails, or a replay does not reach the restore point.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
     let segments = ((SEGMENTS as f64 * plan.scale) as usize).max(8);
     let mut plan = plan.clone();
@@ -51,19 +52,19 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
         bail!("no tool of {TOOLS:?} is wanted");
     }
     plan.tools = Some(tools.iter().map(ToString::to_string).collect());
-    let place = Place::take(&plan, segments as u64 * (24 << 20), segments as u64 * (16 << 20))?;
-    let base = place.dir.join("pg");
+    let dirs = Place::take(&plan, segments as u64 * (24 << 20), segments as u64 * (16 << 20))?;
+    let base = dirs.dir.join("pg");
     Server::make_dir(&base);
-    let mut bench = Bench::prepare(&plan, place, base)?;
+    let mut bench = Bench::prepare(&plan, dirs, base)?;
     bench.fill(segments)?;
-    let began = Instant::now();
+    let started = Instant::now();
     for round in 0..plan.rounds {
-        if round > 0 && began.elapsed() * (round as u32 + 1) / round as u32 > plan.time {
+        if round > 0 && started.elapsed() * (round as u32 + 1) / round as u32 > plan.time {
             println!("time is over");
             break;
         }
-        for at in 0..tools.len() {
-            let tool = tools[(round + at) % tools.len()];
+        for offset in 0..tools.len() {
+            let tool = tools[(round + offset) % tools.len()];
             bench.replay(tool)?;
         }
         bench.report.rounds_done = round + 1;
@@ -78,21 +79,21 @@ struct Bench {
     report: Report,
     cluster: Cluster,
     server: Server,
-    /// One segment for each call.
+    /// Fetches one segment per call.
     plain: PgBackRest,
-    /// Segments are fetched ahead.
+    /// Prefetches segments.
     ahead: PgBackRest,
     base: PathBuf,
-    // After what lies in it.
+    // Declared last, so that the processes are dropped before their directories are removed.
     _place: Place,
 }
 
 impl Bench {
-    /// A server that archives to both, and a copy of it as it was at the beginning.
-    fn prepare(plan: &Plan, place: Place, base: PathBuf) -> anyhow::Result<Self> {
+    /// Starts a server that archives to every tool, and takes a base backup of its initial state.
+    fn prepare(plan: &Plan, dirs: Place, base: PathBuf) -> anyhow::Result<Self> {
         let mut server = Server::init(&base, "main");
         let mut cluster = Cluster::start_with(Options {
-            base: Some(place.dir.clone()),
+            base: Some(dirs.dir.clone()),
             log: Some("warn".into()),
             ..Options::default()
         });
@@ -104,11 +105,11 @@ impl Bench {
             ahead: PgBackRest::configure(&base, &server, "pgbackrest-async", "archive-async=y\n")?,
             base,
             server: Server::at(server.data(), server.data()),
-            _place: place,
+            _place: dirs,
         };
-        let theirs = bench.plain.line("archive-push %p");
+        let pgbackrest_push = bench.plain.line("archive-push %p");
         let settings = format!(
-            "archive_mode = on\narchive_command = '{push} && {theirs} && cp %p {}/%f'\nwal_level = replica\nautovacuum = off\nmax_wal_size = '4GB'\n\
+            "archive_mode = on\narchive_command = '{push} && {pgbackrest_push} && cp %p {}/%f'\nwal_level = replica\nautovacuum = off\nmax_wal_size = '4GB'\n\
              shared_buffers = '512MB'\n",
             bench.copies().display()
         );
@@ -130,7 +131,7 @@ impl Bench {
         Ok(bench)
     }
 
-    /// WAL of as many segments, all of it archived.
+    /// Writes `segments` segments of WAL and waits until all are archived.
     fn fill(&self, segments: usize) -> anyhow::Result<()> {
         let written = || {
             self.server
@@ -198,17 +199,17 @@ impl Bench {
             .arg("-D")
             .arg(&data)
             .args(["-c", "listen_addresses=", "-c"])
-            // One that the server in production does not use: it cannot be without any.
+            // The server needs a socket directory, and must not share that of the source server.
             .arg(format!("unix_socket_directories={}", data.display()));
         let mut shell = Command::new("bash");
-        // Its end is that of a server that was told to stop there.
+        // Ignore the exit status: the server shuts down at the recovery target.
         shell.args(["-c", "\"$@\" > \"$0\" 2>&1; true"]).arg(&log);
         shell.arg(command.get_program()).args(command.get_args());
         shell.current_dir(self.server.data());
         let cost = measure::run(tool, shell, &self.residents(tool))?;
         let log = fs::read_to_string(&log)?;
         if !log.contains(&format!("recovery stopping at restore point \"{POINT}\"")) {
-            bail!("{tool}: the recovery did not reach its point:\n{log}");
+            bail!("{tool}: WAL replay did not reach the restore point:\n{log}");
         }
         println!("{tool:<18} {:7.2} s  {:7.2} CPU s", cost.wall_s, cost.cpu_s);
         let row = Row {
@@ -221,7 +222,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Segments as they are, for who only copies.
+    /// The directory of plain segment copies that `cp` reads.
     fn copies(&self) -> PathBuf {
         self.base.join("copies")
     }

@@ -1,5 +1,5 @@
-//! The first copy of a store to a directory and to S3, beside `rsync` and `rclone copy` of the same files. Each ends with a `sync`.
-//! The S3 server has to be MinIO.
+//! Benchmarks the initial copy of a store to a directory and to S3, compared with `rsync` and `rclone copy` of the same
+//! files. Each copy ends with a `sync`. The S3 server must be MinIO.
 
 use super::{
     measure::{self, Resident},
@@ -13,16 +13,16 @@ use crate::{
 };
 use std::{fs, io::Write as _, path::Path, process::Command};
 
-/// Bytes at the full scale.
+/// The amount of data at scale 1, in bytes.
 const BYTES: u64 = 5_000_000_000;
 const SOURCE: &str = "bench/data";
-/// Applies the document `$1` with the program `$0`, and waits until that store has everything.
+/// A shell script that applies the document `$1` with the program `$0`, and waits until that store has caught up.
 const FILL: &str = r#""$0" apply -f "$1" && until "$0" get stores copy | grep -qw ok; do sleep 0.2; done"#;
 
-/// Runs it, and prints a table.
+/// Runs the benchmark and prints a table.
 ///
 /// # Errors
-/// A tool is missing or fails, or a copy is incomplete.
+/// If a tool is missing or fails, or a copy is incomplete.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
     let bytes = (BYTES as f64 * plan.scale) as u64;
     let place = Place::take(plan, 0, bytes)?;
@@ -74,7 +74,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One snapshot of random bytes, whose policy is `copied`.
+/// Starts a cluster with one snapshot of random data. The source uses the policy `copied`.
 fn cluster_with_backup(dir: &Path, bytes: u64, seed: u64) -> anyhow::Result<Cluster> {
     let source = tempfile::tempdir_in(dir)?;
     let mut file = fs::File::create(source.path().join("random"))?;
@@ -132,7 +132,7 @@ fn ours(
 
 fn peer(tool: &str, store: &Path, dir: &Path, server: Option<&ObjectServer>) -> Command {
     let mut command = Command::new("sh");
-    // No settings, proxies or keys of whoever runs the bench.
+    // Do not inherit the settings, proxies or keys of the user who runs the benchmark.
     command
         .env_clear()
         .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));

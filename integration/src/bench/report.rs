@@ -1,4 +1,4 @@
-//! What came of it: a table for people, JSON for comparison with later runs.
+//! Benchmark results: a Markdown table for reading, and JSON for comparison with later runs.
 
 use super::{measure::Cost, run::Plan};
 use anyhow::Context as _;
@@ -11,14 +11,14 @@ use std::{
     process::Command,
 };
 
-/// Which measurement it is.
+/// Identifies a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Row {
     /// `tree`, `image`, `text` or `many`.
     pub data: &'static str,
-    /// What was done.
+    /// The measured step.
     pub step: &'static str,
-    /// By whom.
+    /// The tool that ran the step.
     pub tool: &'static str,
 }
 
@@ -29,18 +29,18 @@ struct Measured {
     changed: Vec<u64>,
 }
 
-/// Data, step, and what every tool did in it.
+/// A data set, a step, and every tool's measurements of that step.
 type Group<'a> = (&'static str, &'static str, Vec<&'a (Row, Measured)>);
 
 /// All measurements of a run.
 #[derive(Debug)]
 pub struct Report {
     rows: Vec<(Row, Measured)>,
-    /// Bytes of each source.
+    /// Size of each source in bytes.
     pub sources: BTreeMap<String, u64>,
-    /// What peers' restores lost.
+    /// Metadata that the other tools' restores lost.
     pub remarks: BTreeSet<String>,
-    /// Rounds that were finished.
+    /// Number of completed rounds.
     pub rounds_done: usize,
     rounds: usize,
     scale: f64,
@@ -49,7 +49,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// An empty report of a plan.
+    /// Creates an empty report.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         Self {
@@ -66,7 +66,7 @@ impl Report {
 
     /// Adds one round's measurement.
     pub fn add(&mut self, row: Row, cost: Cost, stored: Option<u64>, changed: u64) {
-        let at = self
+        let index = self
             .rows
             .iter()
             .position(|(other, _)| *other == row)
@@ -74,15 +74,15 @@ impl Report {
                 self.rows.push((row, Measured::default()));
                 self.rows.len() - 1
             });
-        let measured = &mut self.rows[at].1;
-        measured.costs.push(cost);
-        measured.stored.extend(stored);
+        let samples = &mut self.rows[index].1;
+        samples.costs.push(cost);
+        samples.stored.extend(stored);
         if changed > 0 {
-            measured.changed.push(changed);
+            samples.changed.push(changed);
         }
     }
 
-    /// Steps in the order they were done, with their tools in the order of the plan.
+    /// Groups the rows by step, in execution order. Within a step, the tools are in their configured order.
     fn groups(&self) -> Vec<Group<'_>> {
         let mut groups: Vec<Group<'_>> = Vec::new();
         for entry in &self.rows {
@@ -100,7 +100,7 @@ impl Report {
         groups
     }
 
-    /// The table, in Markdown.
+    /// Renders the report as a Markdown table.
     #[must_use]
     pub fn table(&self) -> String {
         let mut text = String::from(
@@ -108,30 +108,31 @@ impl Report {
              | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |\n",
         );
         for (data, step, entries) in self.groups() {
-            let ours = entries
+            let holdfast = entries
                 .iter()
                 .find(|entry| entry.0.tool == "holdfast")
                 .map(|entry| &entry.1);
-            for (row, measured) in entries {
-                let (low, high) = measured.wall_range();
-                let shown = |ratio: Option<f64>| ratio.map_or_else(|| "–".into(), |r| format!("{r:.2}×"));
-                let stored = measured
+            for (row, samples) in entries {
+                let (low, high) = samples.wall_range();
+                let format_ratio =
+                    |ratio: Option<f64>| ratio.map_or_else(|| "–".into(), |r| format!("{r:.2}×"));
+                let stored = samples
                     .stored()
                     .map_or_else(|| "–".into(), |b| format!("{:.1}", b / 1e6));
-                let share = measured
+                let share = samples
                     .changed_ratio()
                     .map_or_else(|| "–".into(), |r| format!("{r:.2}"));
                 let (slower, larger) = (
-                    shown(measured.wall_against(ours)),
-                    shown(measured.stored_against(ours)),
+                    format_ratio(samples.wall_against(holdfast)),
+                    format_ratio(samples.stored_against(holdfast)),
                 );
                 let _ = writeln!(
                     text,
                     "| {data} | {step} | {} | {:.2} ({low:.2}–{high:.2}) | {slower} | {:.2} | {stored} | {larger} | {share} | {} |",
                     row.tool,
-                    measured.wall(),
-                    measured.cpu(),
-                    measured
+                    samples.wall(),
+                    samples.cpu(),
+                    samples
                         .peaks()
                         .iter()
                         .map(|(n, b)| format!("{n} {}", b >> 20))
@@ -146,34 +147,34 @@ impl Report {
         text
     }
 
-    /// Writes [`Report::json`].
+    /// Writes [`Report::json`] to `path`.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> anyhow::Result<()> {
         fs::write(path, serde_json::to_vec_pretty(&self.json())?)
             .with_context(|| format!("write {}", path.display()))
     }
 
-    /// Everything, for machines.
+    /// The complete report in machine-readable form.
     #[must_use]
     pub fn json(&self) -> Value {
         let mut rows = Vec::new();
         for (data, step, entries) in self.groups() {
-            let ours = entries
+            let holdfast = entries
                 .iter()
                 .find(|entry| entry.0.tool == "holdfast")
                 .map(|entry| &entry.1);
-            for (row, measured) in entries {
+            for (row, samples) in entries {
                 rows.push(json!({
                     "data": data, "step": step, "tool": row.tool,
-                    "wall_s": measured.wall(), "cpu_s": measured.cpu(),
-                    "wall_ratio_to_holdfast": measured.wall_against(ours),
-                    "stored_ratio_to_holdfast": measured.stored_against(ours),
-                    "stored_bytes": measured.stored(),
-                    "stored_per_changed_byte": measured.changed_ratio(),
-                    "peak_rss_bytes": measured.peaks(),
-                    "rounds": measured.costs, "stored_rounds": measured.stored, "changed_rounds": measured.changed,
+                    "wall_s": samples.wall(), "cpu_s": samples.cpu(),
+                    "wall_ratio_to_holdfast": samples.wall_against(holdfast),
+                    "stored_ratio_to_holdfast": samples.stored_against(holdfast),
+                    "stored_bytes": samples.stored(),
+                    "stored_per_changed_byte": samples.changed_ratio(),
+                    "peak_rss_bytes": samples.peaks(),
+                    "rounds": samples.costs, "stored_rounds": samples.stored, "changed_rounds": samples.changed,
                 }));
             }
         }
@@ -204,12 +205,12 @@ impl Measured {
         (!self.stored.is_empty()).then(|| median(self.stored.iter().map(|bytes| *bytes as f64).collect()))
     }
 
-    fn wall_against(&self, ours: Option<&Self>) -> Option<f64> {
-        Some(self.wall() / ours?.wall())
+    fn wall_against(&self, holdfast: Option<&Self>) -> Option<f64> {
+        Some(self.wall() / holdfast?.wall())
     }
 
-    fn stored_against(&self, ours: Option<&Self>) -> Option<f64> {
-        Some(self.stored()? / ours?.stored()?)
+    fn stored_against(&self, holdfast: Option<&Self>) -> Option<f64> {
+        Some(self.stored()? / holdfast?.stored()?)
     }
 
     fn changed_ratio(&self) -> Option<f64> {
@@ -228,7 +229,7 @@ impl Measured {
     fn peaks(&self) -> BTreeMap<String, u64> {
         let mut peaks: BTreeMap<String, u64> = BTreeMap::new();
         for (name, peak) in self.costs.iter().flat_map(|cost| &cost.peak_rss) {
-            // The wrapper that the harness starts a program with is gone before anything happens.
+            // The harness starts programs through `setpriv`, which is replaced before any work begins.
             if name != "setpriv" {
                 let slot = peaks.entry(name.clone()).or_default();
                 *slot = (*slot).max(*peak);

@@ -1,6 +1,8 @@
-//! The order of the bench: every tool does a step before any does the next, in rotating order, on the same
-//! state of the same data; every restore is compared with its source. A round is all of that for all data,
-//! so that a run that is cut short has as many rounds of each.
+//! Runs the file backup benchmark.
+//!
+//! All tools run a step on the same state of the same data, in rotating order, before any tool runs the next step.
+//! Every restore is compared with its source. A round covers all steps of all data sets, so an interrupted run has the
+//! same number of rounds for each.
 
 use super::{
     data_sets::Data,
@@ -20,31 +22,31 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What the bench is asked to do.
+/// The settings of a benchmark run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Rounds; medians are over them.
+    /// Number of rounds. The report gives medians over them.
     pub rounds: usize,
-    /// Size of the data, 1.0 for the full one.
+    /// Factor for the size of the data; 1.0 is the full size.
     pub scale: f64,
     /// Directory for sources and repositories; created, and removed at the end.
     pub dir: PathBuf,
     /// Directory in memory for restores.
     pub restores: PathBuf,
-    /// Tools to measure; `None` for all that suit the data.
+    /// Tools to measure; `None` selects all that suit the data set.
     pub tools: Option<Vec<String>>,
-    /// Data to measure: `tree`, `image`, `text`, `many`; or `daily` alone.
+    /// Data sets to measure: `tree`, `image`, `text`, `many`; or `daily` alone.
     pub data: Vec<String>,
-    /// Seed of the data.
+    /// Seed for generating the data.
     pub seed: u64,
-    /// No round is begun that would end after this long, if it takes as long as the longest before it.
+    /// Time limit. A round is not started if the longest round so far would no longer fit.
     pub time: Duration,
     /// Where the report is written after each round.
     pub json: PathBuf,
 }
 
 impl Plan {
-    /// Names of the tools that are measured with data of that kind.
+    /// Names of the tools to measure on `data`.
     fn tools_for(&self, data: &Data) -> Vec<String> {
         match &self.tools {
             Some(tools) => tools.clone(),
@@ -61,18 +63,15 @@ impl Plan {
     }
 }
 
-/// Runs the plan and prints the table, before it removes the data, which can take minutes.
+/// Runs the benchmark. Prints the table before removing the data, which can take minutes.
 ///
 /// # Errors
-/// A tool is missing or fails, space is short, or a restore differs from its source.
+/// If a tool is missing or fails, disk space is short, or a restore differs from its source.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
     let mut sets = Data::all(plan);
     sets.retain(|set| plan.data.iter().any(|name| name == set.name()));
     if sets.len() != plan.data.len() {
-        bail!(
-            "of the data {} some has no such name, or is named twice",
-            plan.data.join(", ")
-        );
+        bail!("unknown or duplicate data set in {}", plan.data.join(", "));
     }
     let sizes = || sets.iter().map(Data::bytes_needed);
     let mut bench = Bench {
@@ -94,14 +93,14 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     for round in 0..plan.rounds {
         if round > 0 && bench.clock.began.elapsed() + longest > plan.time {
             bench.clock.say(&format!(
-                "time is over: {round} rounds instead of {}",
+                "time limit reached: {round} rounds instead of {}",
                 plan.rounds
             ));
             break;
         }
         let start = Instant::now();
         for (data, source, tools) in &mut with_tools {
-            // Each tool is first, second … equally often.
+            // Rotate the tools, so that each takes every position equally often.
             tools.rotate_left(round.min(1));
             bench
                 .round(data, source, tools, round)
@@ -109,7 +108,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
         }
         longest = longest.max(start.elapsed());
         bench.report.rounds_done = round + 1;
-        // A run that is cut short later has measured this much.
+        // Save after every round, in case the run is interrupted.
         bench.report.save(&plan.json)?;
         bench
             .clock
@@ -134,7 +133,7 @@ fn tools(names: &[String], source: &Path, dir: &Path) -> anyhow::Result<Vec<Box<
         .collect()
 }
 
-/// A run of the bench under way.
+/// The state of a running benchmark.
 struct Bench {
     place: Place,
     report: Report,
@@ -161,16 +160,16 @@ impl Bench {
                     .clock
                     .time("changes", || data.change(source, 1 + round as u64))?;
             }
-            // Warms the page cache for all of them.
+            // This also warms the page cache for all tools.
             expected = self.clock.time("reading the source", || tree::read(source));
             for (tool, stored) in tools.iter_mut().zip(&mut stored) {
-                // Nobody pays for what another left unwritten.
+                // Sync, so that no tool pays for another's dirty pages.
                 self.clock.time("syncing", rustix::fs::sync);
                 if *step == Step::First {
                     self.warm(data)?;
                 }
-                // All repositories together may be more than memory holds, and a host that takes back memory of
-                // its machines takes what was read long ago first.
+                // Read the source again: the repositories together may exceed memory, and a hypervisor reclaims the
+                // least recently read pages first.
                 self.clock
                     .time("warming the page cache", || measure::read_all(source))?;
                 let Some(cost) = self.clock.time("tools", || tool.backup(*step))? else {
@@ -194,7 +193,7 @@ impl Bench {
         })
     }
 
-    /// Memory for as much as the source holds: for the page cache of what is written.
+    /// Warms as much memory as the source's size, for the page cache of the data that is about to be written.
     fn warm(&mut self, data: &Data) -> anyhow::Result<()> {
         let bytes = self.report.sources.get(data.name()).copied().unwrap_or(0);
         self.clock.time("warming memory", || self.place.warm(bytes))
@@ -246,7 +245,7 @@ impl Bench {
     }
 }
 
-/// How long it has been, and where the time went.
+/// Tracks the elapsed time, and how much of it each activity took.
 struct Clock {
     began: Instant,
     round: Instant,
@@ -269,30 +268,32 @@ impl Clock {
         println!("[{:3}:{:02}] {text}", seconds / 60, seconds % 60);
     }
 
-    fn time<T>(&mut self, what: &'static str, work: impl FnOnce() -> T) -> T {
+    fn time<T>(&mut self, activity: &'static str, work: impl FnOnce() -> T) -> T {
         let start = Instant::now();
         let result = work();
-        *self.spent.entry(what).or_default() += start.elapsed();
+        *self.spent.entry(activity).or_default() += start.elapsed();
         result
     }
 
-    fn round_is_over(&mut self, what: &str) {
+    fn round_is_over(&mut self, label: &str) {
         let parts: Vec<String> = std::mem::take(&mut self.spent)
             .into_iter()
-            .map(|(what, spent)| format!("{what} {:.0}", spent.as_secs_f64()))
+            .map(|(label, spent)| format!("{label} {:.0}", spent.as_secs_f64()))
             .collect();
         let total = self.round.elapsed().as_secs_f64();
-        self.say(&format!("{what}: {total:.0} s ({})", parts.join(", ")));
+        self.say(&format!("{label}: {total:.0} s ({})", parts.join(", ")));
         self.round = Instant::now();
     }
 }
 
-/// tar has only the first state, so that its restore cannot be compared with the last.
+/// Whether the tool has backed up the source's latest state. `tar` has only the first, so its restore cannot be
+/// compared.
 fn has_latest(tool: &dyn Tool) -> bool {
     tool.name() != "tar-zstd"
 }
 
-/// Ours must be equal in everything. A peer must have the content; what else it loses is returned.
+/// Compares a restore with its source. Holdfast must match in every respect. Other tools must match in content, and
+/// their first metadata difference is returned as a remark.
 fn check(
     tool: &dyn Tool,
     source: &Path,

@@ -24,8 +24,8 @@ const NAMES: &str = "synchronous_standby_names";
 /// # Errors
 /// If pgbench prints no rate.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
-    let place = Place::take(plan, 4 << 30, 0)?;
-    let base = place.dir.join("pg");
+    let dirs = Place::take(plan, 4 << 30, 0)?;
+    let base = dirs.dir.join("pg");
     Server::make_dir(&base);
     let mut server = Server::init(&base, "main");
     server.configure(
@@ -36,20 +36,20 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     init.args(["--initialize", "--quiet"]);
     init.arg(format!("--scale={}", ((BRANCHES * plan.scale) as u32).max(8)));
     let _ = Output::of(init).ok();
-    let mut cluster = source::start_cluster(&place.dir);
+    let mut cluster = source::start_cluster(&dirs.dir);
     let _ = attach(&mut cluster, &server, &base);
     let seconds = ((SECONDS * plan.scale) as u32).max(2);
     println!("| pg_receivewal, transactions/s | Holdfast, transactions/s | ratio |\n| --- | --- | --- |");
     for round in 0..plan.rounds {
-        let theirs = || with_peer(&server, &base.join(format!("received{round}")), seconds);
-        let ours = || with_agent(&server, &cluster, seconds);
-        let (theirs, ours) = if round.is_multiple_of(2) {
-            (theirs()?, ours()?)
+        let peer = || with_peer(&server, &base.join(format!("received{round}")), seconds);
+        let holdfast = || with_agent(&server, &cluster, seconds);
+        let (peer, holdfast) = if round.is_multiple_of(2) {
+            (peer()?, holdfast()?)
         } else {
-            let ours = ours()?;
-            (theirs()?, ours)
+            let holdfast = holdfast()?;
+            (peer()?, holdfast)
         };
-        println!("| {theirs:.0} | {ours:.0} | {:.2} |", ours / theirs);
+        println!("| {peer:.0} | {holdfast:.0} | {:.2} |", holdfast / peer);
     }
     server.stop();
     Ok(())

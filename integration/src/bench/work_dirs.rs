@@ -1,4 +1,4 @@
-//! Where the bench works: its directories, taken exclusively and removed at the end.
+//! The benchmark's working directories, which are locked for exclusive use and removed afterwards.
 
 use super::run::Plan;
 use anyhow::{Context as _, bail};
@@ -8,38 +8,42 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The bench's directories.
+/// The benchmark's working directories. Dropping this removes them.
 pub(super) struct Place {
-    /// Sources and repositories.
+    /// Holds the sources and repositories.
     pub dir: PathBuf,
-    /// Restores, in memory.
+    /// Holds the restores; on an in-memory file system.
     pub restores: PathBuf,
     _lock: fs::File,
 }
 
 impl Place {
-    /// `sources` is the size of all sources in bytes, `largest` that of the largest: five repositories of it,
-    /// and one restore, are there at a time.
+    /// Locks and creates the directories, and checks their free space.
+    ///
+    /// `sources` is the total size of the sources in bytes, and `largest` the size of the largest. Five repositories
+    /// and one restore of the largest source exist at a time.
     pub fn take(plan: &Plan, sources: u64, largest: u64) -> anyhow::Result<Self> {
         fs::create_dir_all(&plan.dir).with_context(|| format!("create {}", plan.dir.display()))?;
         let lock = fs::File::create(plan.dir.join("holdfast-bench.lock"))?;
         lock.try_lock()
             .map_err(|_| anyhow::anyhow!("another bench runs in {}", plan.dir.display()))?;
-        let place = Self {
+        let dirs = Self {
             dir: plan.dir.join("holdfast-bench"),
             restores: plan.restores.join("holdfast-bench"),
             _lock: lock,
         };
-        place.clear();
-        fs::create_dir_all(&place.dir)?;
-        fs::create_dir_all(&place.restores)?;
-        enough(&place.dir, sources + largest * 4)?;
-        enough(&place.restores, largest + (1 << 30))?;
-        Ok(place)
+        dirs.clear();
+        fs::create_dir_all(&dirs.dir)?;
+        fs::create_dir_all(&dirs.restores)?;
+        enough(&dirs.dir, sources + largest * 4)?;
+        enough(&dirs.restores, largest + (1 << 30))?;
+        Ok(dirs)
     }
 
-    /// Fills as much memory as a tool will, and lets go of it: pages that a virtual machine never used, or gave
-    /// back to its host, cost several times as much, and who comes first would pay for all.
+    /// Allocates and frees `bytes` of memory, as much as a tool is about to use.
+    ///
+    /// In a virtual machine, pages that were never used or were returned to the host are several times slower on first
+    /// use. Without this, the first tool would bear that cost for all the others.
     pub fn warm(&self, bytes: u64) -> anyhow::Result<()> {
         let path = self.restores.join("warm");
         let mut file = fs::File::create(&path)?;
@@ -75,21 +79,21 @@ fn enough(dir: &Path, bytes: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes a directory, on all cores: a tree of many files takes longer to remove than some tools to restore.
+/// Removes a directory on all cores. Removing a tree of many files takes longer than some tools need to restore it.
 ///
 /// # Errors
-/// When something of it cannot be removed.
+/// If an entry cannot be removed.
 pub(super) fn remove(dir: &Path) -> anyhow::Result<()> {
-    let below: Vec<PathBuf> = fs::read_dir(dir)?
+    let entries: Vec<PathBuf> = fs::read_dir(dir)?
         .map(|entry| entry.map(|entry| entry.path()))
         .collect::<Result<_, _>>()?;
-    if let [only] = below.as_slice()
+    if let [only] = entries.as_slice()
         && only.symlink_metadata()?.is_dir()
     {
         remove(only)?;
     } else {
-        crate::dataset::tree::in_parallel(below.len() as u64, |number, _| {
-            let path = &below[number as usize];
+        crate::dataset::tree::in_parallel(entries.len() as u64, |number, _| {
+            let path = &entries[number as usize];
             let is_dir = path.symlink_metadata()?.is_dir();
             Ok(if is_dir {
                 fs::remove_dir_all(path)

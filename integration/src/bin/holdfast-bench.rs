@@ -1,10 +1,10 @@
-//! The bench: Holdfast and its peers on the same data. `integration/run.sh --bench` installs the peers,
-//! builds everything and runs this.
+//! Benchmarks Holdfast and comparable tools on the same data. `integration/run.sh --bench` installs those tools, builds
+//! everything and runs this program.
 
 #![allow(
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "tests and measurements tell what they saw"
+    reason = "benchmarks print their results"
 )]
 
 use holdfast_integration::bench::{
@@ -31,7 +31,7 @@ fn main() -> anyhow::Result<()> {
     let plan = run::Plan {
         rounds: number("HOLDFAST_BENCH_ROUNDS", 3)?,
         scale: number("HOLDFAST_BENCH_SCALE", 1.0)?,
-        // On a disk: many systems have /tmp in memory.
+        // Default to a disk: many systems keep /tmp in memory.
         dir: directory("HOLDFAST_BENCH_DIR", "/var/tmp"),
         restores: directory("HOLDFAST_BENCH_RESTORES", "/dev/shm"),
         tools: variable("HOLDFAST_BENCH_TOOLS").map(names),

@@ -1,9 +1,9 @@
-//! Writes the bench's data sets: `holdfast-dataset tree|image|text|many|… SEED PATH [SIZE] [VERSION]`.
+//! Generates the benchmark's data sets: `holdfast-dataset tree|image|text|many|… SEED PATH [SIZE] [VERSION]`.
 
 #![allow(
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "tests and measurements tell what they saw"
+    reason = "this tool prints its results"
 )]
 
 use anyhow::{Context as _, bail};
@@ -21,18 +21,18 @@ const USAGE: &str = "usage:
 
 fn main() -> anyhow::Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [what, seed, path, rest @ ..] = args.as_slice() else {
+    let [command, seed, path, rest @ ..] = args.as_slice() else {
         bail!("{USAGE}")
     };
     let seed = seed.parse().context("SEED is a number")?;
-    let number = |at: usize| -> anyhow::Result<Option<u64>> {
-        rest.get(at)
+    let number = |index: usize| -> anyhow::Result<Option<u64>> {
+        rest.get(index)
             .map(|text| text.parse().with_context(|| format!("{text} is not a number")))
             .transpose()
     };
     let path = Path::new(path);
     let start = Instant::now();
-    let said = match what.as_str() {
+    let summary = match command.as_str() {
         "tree" => {
             let files = number(0)?.map_or(tree::Spec::large(seed).files, |files| files as usize);
             serde_json::to_string(&tree::Maker::new(tree::Spec { seed, files }).make(path)?)?
@@ -80,7 +80,7 @@ fn main() -> anyhow::Result<()> {
         }
         _ => bail!("{USAGE}"),
     };
-    println!("{said}");
-    eprintln!("{what}: {:.1} s", start.elapsed().as_secs_f64());
+    println!("{summary}");
+    eprintln!("{command}: {:.1} s", start.elapsed().as_secs_f64());
     Ok(())
 }

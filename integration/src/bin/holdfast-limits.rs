@@ -1,7 +1,8 @@
-//! Measures what limits amount to, against a real controller and agent: wanted, measured, deviation.
+//! Measures how closely a real controller and agent follow rate limits. Prints the configured rate, the measured rate
+//! and the deviation.
 //!
-//! `HOLDFAST_LIMITS_RATES` (MiB/s, default `5,20,50`), `HOLDFAST_LIMITS_SECONDS` (default 12) and
-//! `HOLDFAST_BENCH_DIR` (default `/var/tmp`) change what it does.
+//! Configured by `HOLDFAST_LIMITS_RATES` (MiB/s, default `5,20,50`), `HOLDFAST_LIMITS_SECONDS` (default 12) and
+//! `HOLDFAST_BENCH_DIR` (default `/var/tmp`).
 
 use anyhow::Context as _;
 use holdfast_integration::bench::limits;

@@ -1,4 +1,4 @@
-//! A working day in a tree: about one file in a hundred is changed, added, removed or renamed.
+//! Simulates a day's work on a tree: about 1% of the files are changed, added, removed or renamed.
 
 use super::tree::Maker;
 use crate::seed::Rng;
@@ -8,76 +8,77 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Shares of all files.
+/// Fractions of all files.
 const CHANGED: f64 = 0.006;
 const ADDED: f64 = 0.002;
 const REMOVED: f64 = 0.001;
 const RENAMED: f64 = 0.001;
-/// Numbers of added files start here, one million per version, so that no version meets another's.
+/// First number of added files. Each version gets its own range of one million, so that numbers never collide.
 const ADDED_FROM: u64 = 1 << 40;
 
-/// What an edit did.
+/// Counts of the changes that an edit made.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Edited {
-    /// Files with other content.
+    /// Files whose content changed.
     pub changed: u64,
     /// New files.
     pub added: u64,
-    /// Files gone.
+    /// Removed files.
     pub removed: u64,
-    /// Files under another name.
+    /// Renamed files.
     pub renamed: u64,
-    /// Bytes that differ: replaced lines of changed files and all of new ones.
+    /// Bytes that differ: the replaced lines of changed files, and the whole content of new files.
     pub bytes: u64,
 }
 
-/// Edits the tree that `maker` made at `root`, as it is by now. `version` (from 1, rising) decides what happens.
+/// Edits the current state of the tree that `maker` created at `root`. `version` seeds the changes; it starts at 1 and
+/// increases with each edit.
 ///
 /// # Errors
-/// A file cannot be read or written, or none is left.
+/// If a file cannot be read or written, or no file is left.
 pub fn edit(maker: &Maker, root: &Path, version: u64) -> anyhow::Result<Edited> {
     let mut rng = Rng::part(maker.seed() ^ 0x6564_6974, version);
-    let mut done = Edited::default();
-    let part = |share: f64| ((maker.files() as f64 * share) as u64).max(1);
+    let mut stats = Edited::default();
+    let count_for = |share: f64| ((maker.files() as f64 * share) as u64).max(1);
     let mut files = Vec::new();
     list(root, &mut files)?;
     files.sort_unstable();
-    for _ in 0..part(CHANGED) {
+    for _ in 0..count_for(CHANGED) {
         let path = &files[rng.index(files.len())];
         let mut content = fs::read(path).with_context(|| format!("read {}", path.display()))?;
-        done.bytes += change(&mut content, version, &mut rng);
+        stats.bytes += change(&mut content, version, &mut rng);
         fs::write(path, &content).with_context(|| format!("write {}", path.display()))?;
-        done.changed += 1;
+        stats.changed += 1;
     }
-    for _ in 0..part(REMOVED) {
+    for _ in 0..count_for(REMOVED) {
         let path = files.swap_remove(rng.index(files.len()));
         fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
-        done.removed += 1;
+        stats.removed += 1;
         ensure!(!files.is_empty(), "{} has no files left", root.display());
     }
-    for _ in 0..part(RENAMED) {
+    for _ in 0..count_for(RENAMED) {
         let from = files.swap_remove(rng.index(files.len()));
-        // The old name stays in the new one, so that no two files of a version meet.
+        // Keep the old name as a prefix, so that the new names cannot collide.
         let mut to = from.clone().into_os_string();
         to.push(format!(".v{version}"));
         rename(&from, Path::new(&to))?;
-        done.renamed += 1;
+        stats.renamed += 1;
         ensure!(!files.is_empty(), "{} has no files left", root.display());
     }
     let mut buffer = Vec::new();
-    for number in 0..part(ADDED) {
-        done.bytes += maker.write(
+    for number in 0..count_for(ADDED) {
+        stats.bytes += maker.write(
             root,
             ADDED_FROM + version * 1_000_000 + number,
             version,
             &mut buffer,
         )?;
-        done.added += 1;
+        stats.added += 1;
     }
-    Ok(done)
+    Ok(stats)
 }
 
-/// All regular files below a directory.
+/// Appends all regular files below `dir` to `files`.
 fn list(dir: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()> {
     let entries = fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))?;
     for entry in entries {
@@ -97,7 +98,7 @@ fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
     fs::rename(from, to).with_context(|| format!("rename {}", from.display()))
 }
 
-/// Replaces a line or two somewhere, and sometimes appends some. Returns the bytes that differ.
+/// Replaces one to three random stretches of text, each within a line. Returns the number of bytes that differ.
 fn change(content: &mut Vec<u8>, version: u64, rng: &mut Rng) -> u64 {
     let mut bytes = 0;
     for _ in 0..1 + rng.index(3) {
@@ -141,7 +142,7 @@ mod tests {
         let after = tree::read(&a);
         let names = |tree: &tree::Tree| tree.keys().cloned().collect::<std::collections::BTreeSet<_>>();
         assert_eq!(names(&after), names(&tree::read(&b)));
-        // Each removed or renamed one, unless it was new itself.
+        // At most one name disappears for each removed or renamed file; none if that file was itself new.
         assert!(names(&before).difference(&names(&after)).count() <= 6);
     }
 

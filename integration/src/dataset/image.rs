@@ -1,27 +1,27 @@
-//! An image of 8 KiB pages, half random and half constant, as a database's file or a disk image mixes
-//! them; and its rewrite, page by page, by the same generator.
+//! Generates an image of 8 KiB pages that are half random and half constant, like a database file or a disk image. Also
+//! rewrites single pages with the same generator.
 
 use super::tree::in_parallel;
 use crate::seed::{Rng, mix};
 use anyhow::Context as _;
 use std::{collections::BTreeSet, fs::File, os::unix::fs::FileExt as _, path::Path};
 
-/// Length of a page.
+/// Page size in bytes.
 pub const PAGE: usize = 8192;
-/// Pages written at once.
+/// Pages per write.
 const BATCH: u64 = 512;
 
-/// What an image is made from.
+/// The parameters of an image.
 #[derive(Debug, Clone, Copy)]
 pub struct Spec {
-    /// Decides everything.
+    /// Determines all content.
     pub seed: u64,
     /// Length in pages.
     pub pages: u64,
 }
 
 impl Spec {
-    /// The bench's image: 4 GiB.
+    /// The benchmark's image: 4 GiB.
     #[must_use]
     pub fn large(seed: u64) -> Self {
         Self {
@@ -37,7 +37,7 @@ impl Spec {
     }
 }
 
-/// Content of one page: 4 KiB random, 4 KiB of one byte value that depends on the page.
+/// Fills one page: 4 KiB of random bytes, then 4 KiB of one byte value that depends on the page.
 fn fill_page(spec: Spec, page: u64, version: u64, out: &mut [u8]) {
     let mut rng = Rng::part(spec.seed ^ mix(version), page);
     let (random, constant) = out.split_at_mut(PAGE / 2);
@@ -48,7 +48,7 @@ fn fill_page(spec: Spec, page: u64, version: u64, out: &mut [u8]) {
 /// Writes the image to a new file.
 ///
 /// # Errors
-/// The file exists or cannot be written.
+/// If the file exists or cannot be written.
 pub fn make(spec: Spec, path: &Path) -> anyhow::Result<()> {
     let file = File::create_new(path).with_context(|| format!("create {}", path.display()))?;
     file.set_len(spec.bytes())?;
@@ -64,11 +64,11 @@ pub fn make(spec: Spec, path: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// Rewrites `share` of the pages, scattered, with the content of `version` (not 0). Returns the bytes that
-/// were written.
+/// Rewrites the fraction `share` of the pages, chosen at random, with the content of `version` (not 0). Returns the
+/// number of bytes written.
 ///
 /// # Errors
-/// The file cannot be written.
+/// If the file cannot be written.
 pub fn rewrite(spec: Spec, path: &Path, share: f64, version: u64) -> anyhow::Result<u64> {
     let file = File::options()
         .write(true)

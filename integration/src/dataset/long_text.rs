@@ -1,5 +1,5 @@
-//! One long file of text, as a log or a dump of a database is, and small insertions at random places, each
-//! of which moves all that follows.
+//! Generates one long text file, like a log or a database dump. Also makes small insertions at random offsets, each of
+//! which shifts the rest of the file.
 
 use super::{text::Vocabulary, tree::in_parallel};
 use crate::seed::{Rng, mix};
@@ -12,24 +12,24 @@ use std::{
     path::Path,
 };
 
-/// Text made at once.
+/// Bytes of text generated at a time.
 const PIECE: u64 = 1 << 20;
-/// Neighbouring pieces that share their common names.
+/// Number of adjacent pieces that share the same frequent names.
 const PIECES_PER_PLACE: u64 = 16;
-/// Shortest and longest insertion, bytes.
+/// Minimum and maximum length of an insertion in bytes.
 const INSERTED: (u64, u64) = (10, 200);
 
-/// What a text is made from.
+/// The parameters of a text.
 #[derive(Debug, Clone, Copy)]
 pub struct Spec {
-    /// Decides everything.
+    /// Determines all content.
     pub seed: u64,
     /// Length in bytes.
     pub bytes: u64,
 }
 
 impl Spec {
-    /// The bench's text: 1 GiB.
+    /// The benchmark's text: 1 GiB.
     #[must_use]
     pub fn large(seed: u64) -> Self {
         Self { seed, bytes: 1 << 30 }
@@ -44,7 +44,7 @@ pub struct Maker {
 }
 
 impl Maker {
-    /// Prepares the words.
+    /// Prepares the vocabulary.
     #[must_use]
     pub fn new(spec: Spec) -> Self {
         Self {
@@ -62,56 +62,53 @@ impl Maker {
     /// Writes the text to a new file.
     ///
     /// # Errors
-    /// The file exists or cannot be written.
+    /// If the file exists or cannot be written.
     pub fn make(&self, path: &Path) -> anyhow::Result<()> {
         let file = File::create_new(path).with_context(|| format!("create {}", path.display()))?;
         in_parallel(self.spec.bytes.div_ceil(PIECE), |piece, buffer| {
             let len = PIECE.min(self.spec.bytes - piece * PIECE);
             buffer.clear();
             let mut rng = Rng::part(self.spec.seed, piece);
-            let place = mix(piece / PIECES_PER_PLACE);
-            self.words.write_text(buffer, len as usize, place, &mut rng);
+            let topic = mix(piece / PIECES_PER_PLACE);
+            self.words.write_text(buffer, len as usize, topic, &mut rng);
             file.write_all_at(buffer, piece * PIECE)
                 .with_context(|| format!("write {}", path.display()))
         })
     }
 
-    /// Inserts `count` short texts at random places, as editors do: into a new file that then takes the
-    /// place of the old one. Returns the bytes that were inserted; `version` decides what and where.
+    /// Inserts `count` short texts at random offsets. Like an editor, it writes a new file and renames it over the old
+    /// one. `version` seeds the texts and offsets. Returns the number of inserted bytes.
     ///
     /// # Errors
-    /// The file cannot be read, written or renamed.
+    /// If the file cannot be read, written or renamed.
     pub fn insert(&self, path: &Path, count: usize, version: u64) -> anyhow::Result<u64> {
         let old = File::open(path).with_context(|| format!("open {}", path.display()))?;
         let len = old.metadata()?.len();
         let mut rng = Rng::part(self.spec.seed ^ 0x696e_7365_7274, version);
-        let mut places = BTreeSet::new();
-        while places.len() < count.min(len as usize) {
-            places.insert(rng.below(len));
+        let mut offsets = BTreeSet::new();
+        while offsets.len() < count.min(len as usize) {
+            offsets.insert(rng.below(len));
         }
-        let fresh_path = path.with_extension("new");
-        let mut fresh = File::create_new(&fresh_path)?;
-        let (mut at, mut inserted, mut text) = (0, 0, Vec::new());
-        for place in places {
-            io::copy(&mut (&old).take(place - at), &mut fresh)?;
-            at = place;
+        let new_path = path.with_extension("new");
+        let mut new_file = File::create_new(&new_path)?;
+        let (mut copied, mut inserted, mut text) = (0, 0, Vec::new());
+        for offset in offsets {
+            io::copy(&mut (&old).take(offset - copied), &mut new_file)?;
+            copied = offset;
             text.clear();
             let len = INSERTED.0 + rng.below(INSERTED.1 - INSERTED.0 + 1);
             self.words
-                .write_text(&mut text, len as usize, mix(place), &mut rng);
-            fresh.write_all(&text)?;
+                .write_text(&mut text, len as usize, mix(offset), &mut rng);
+            new_file.write_all(&text)?;
             inserted += text.len() as u64;
         }
-        io::copy(&mut &old, &mut fresh)?;
-        replace(&fresh_path, path)?;
+        io::copy(&mut &old, &mut new_file)?;
+        replace(&new_path, path)?;
         Ok(inserted)
     }
 }
 
-#[allow(
-    clippy::disallowed_methods,
-    reason = "data of a bench: nobody asks for it after a power cut"
-)]
+#[allow(clippy::disallowed_methods, reason = "benchmark data needs no durability")]
 fn replace(from: &Path, to: &Path) -> anyhow::Result<()> {
     fs::rename(from, to).with_context(|| format!("replace {}", to.display()))
 }
@@ -137,7 +134,7 @@ mod tests {
         assert!((200..=4000).contains(&inserted));
         let after = fs::read(&path).unwrap();
         assert_eq!(after.len() as u64, 3_000_000 + inserted);
-        // What was there is a subsequence of what is there now.
+        // The old content is a subsequence of the new content.
         let mut rest = after.iter();
         assert!(before.iter().all(|byte| rest.any(|other| other == byte)));
     }

@@ -1,28 +1,28 @@
-//! Very many files with next to nothing in them: what a backup keeps in memory for each file shows.
+//! Generates very many nearly empty files, which reveals a backup's memory use per file.
 
 use super::tree::in_parallel;
 use crate::seed::{Rng, mix};
 use anyhow::Context as _;
 use std::{fs, path::Path};
 
-/// Files of a usual directory.
+/// Files per ordinary directory.
 const PER_DIR: u64 = 1_000;
-/// One in so many files is in one large directory.
+/// One in this many files goes into the single large directory.
 const LARGE_ONE_IN: u64 = 10;
-/// Longest content, bytes; half of the files have none.
+/// Maximum file size in bytes. Half of the files are empty.
 const CONTENT_MAX: u64 = 64;
 
-/// What the tree is made from.
+/// The parameters of the tree.
 #[derive(Debug, Clone, Copy)]
 pub struct Spec {
-    /// Decides everything.
+    /// Determines all names and content.
     pub seed: u64,
-    /// Regular files.
+    /// Number of regular files.
     pub files: u64,
 }
 
 impl Spec {
-    /// The bench's tree: two million files, 200 000 of them in one directory.
+    /// The benchmark's tree: two million files, 200 000 of them in one directory.
     #[must_use]
     pub fn large(seed: u64) -> Self {
         Self {
@@ -32,10 +32,10 @@ impl Spec {
     }
 }
 
-/// Writes the tree below `root`, which must not exist. Returns the bytes in its files.
+/// Writes the tree at `root`, which must not exist. Returns the total size of its files in bytes.
 ///
 /// # Errors
-/// Something cannot be written.
+/// If a file or directory cannot be written.
 pub fn make(spec: Spec, root: &Path) -> anyhow::Result<u64> {
     let large = spec.files / LARGE_ONE_IN;
     let small = spec.files - large;

@@ -1,13 +1,13 @@
-//! Text that compresses like source code: lines from templates, filled with names that repeat within a
-//! directory and less often across the tree.
+//! Generates text that compresses like source code. Lines come from templates, filled with names that repeat often
+//! within a directory and less often across the tree.
 
 use crate::seed::{Rng, mix};
 
-/// Names that a whole tree draws from.
+/// Number of distinct names in a tree.
 const GLOBAL_NAMES: usize = 24_000;
-/// Names that one directory prefers.
+/// Number of names that one directory uses frequently.
 const LOCAL_NAMES: usize = 160;
-/// Share of names that come from the directory's own.
+/// Fraction of name occurrences that are drawn from the directory's frequent names.
 const LOCAL_SHARE: f64 = 0.8;
 
 const SYLLABLES: &[&str] = &[
@@ -74,7 +74,7 @@ const WORDS: &[&str] = &[
     "so",
 ];
 
-/// `@` is a name, `#` a number, `~` a sentence of comment.
+/// Line templates: `@` stands for a name, `#` for a number and `~` for a comment sentence.
 const TEMPLATES: &[&str] = &[
     "let @ = @.@(@);",
     "let mut @ = @::@(#);",
@@ -116,7 +116,7 @@ const TEMPLATES: &[&str] = &[
     "dev_err(@, \"~: %d\\n\", @);",
 ];
 
-/// The names that files are made of; shared by all threads.
+/// The names that appear in generated files. Shared by all threads.
 #[derive(Debug)]
 pub(super) struct Vocabulary {
     names: Vec<String>,
@@ -145,8 +145,8 @@ impl Vocabulary {
         &self.names[rng.index(self.names.len())]
     }
 
-    /// Appends text to `out` until it is `len` long. `place` decides which names are common in it.
-    pub(super) fn write_text(&self, out: &mut Vec<u8>, len: usize, place: u64, rng: &mut Rng) {
+    /// Appends text to `out` until it is `len` bytes long. `topic` selects the names that are frequent in it.
+    pub(super) fn write_text(&self, out: &mut Vec<u8>, len: usize, topic: u64, rng: &mut Rng) {
         let mut depth = 0usize;
         while out.len() < len {
             let template = TEMPLATES[zipf(rng, TEMPLATES.len())];
@@ -156,14 +156,14 @@ impl Vocabulary {
             out.extend(std::iter::repeat_n(b' ', 4 * depth));
             for byte in template.bytes() {
                 match byte {
-                    b'@' => out.extend_from_slice(self.pick(place, rng).as_bytes()),
+                    b'@' => out.extend_from_slice(self.pick(topic, rng).as_bytes()),
                     b'#' => push_number(out, rng),
                     b'~' => {
                         for _ in 0..4 + rng.index(9) {
                             out.extend_from_slice(WORDS[zipf(rng, WORDS.len())].as_bytes());
                             out.push(b' ');
                         }
-                        out.extend_from_slice(self.pick(place, rng).as_bytes());
+                        out.extend_from_slice(self.pick(topic, rng).as_bytes());
                     }
                     other => out.push(other),
                 }
@@ -176,10 +176,10 @@ impl Vocabulary {
         out.truncate(len);
     }
 
-    fn pick(&self, place: u64, rng: &mut Rng) -> &str {
+    fn pick(&self, topic: u64, rng: &mut Rng) -> &str {
         if rng.chance(LOCAL_SHARE) {
             let local = zipf(rng, LOCAL_NAMES) as u64;
-            let global = mix(place ^ local.wrapping_mul(0x9e37_79b9)) % GLOBAL_NAMES as u64;
+            let global = mix(topic ^ local.wrapping_mul(0x9e37_79b9)) % GLOBAL_NAMES as u64;
             &self.names[global as usize]
         } else {
             &self.names[rng.index(GLOBAL_NAMES)]
@@ -187,7 +187,7 @@ impl Vocabulary {
     }
 }
 
-/// An index below `len` whose frequency falls about as one over its rank.
+/// A random index below `len`, with a probability roughly proportional to 1/rank.
 fn zipf(rng: &mut Rng, len: usize) -> usize {
     let at = ((len + 1) as f64).powf(rng.unit()) - 1.0;
     (at as usize).min(len - 1)

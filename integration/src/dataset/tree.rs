@@ -1,4 +1,4 @@
-//! A tree of many small files, as a large source repository has them.
+//! Generates a tree of many small files, like a large source code repository.
 
 use super::text::Vocabulary;
 use crate::seed::{Rng, mix};
@@ -19,37 +19,37 @@ const SIZE_MAX: usize = 8 << 20;
 /// Files per directory, on average.
 const FILES_PER_DIR: usize = 14;
 const DEPTH_MAX: usize = 12;
-/// Shares of all files.
+/// Fractions of all files.
 const DUPLICATES: f64 = 0.05;
 const INCOMPRESSIBLE: f64 = 0.05;
 const EMPTY: f64 = 0.005;
 const EXECUTABLE: f64 = 0.05;
 const SYMLINKS: f64 = 0.01;
-/// Times are drawn from the three years after this second (2023-01-01).
+/// Modification times are drawn from the three years after this Unix time (2023-01-01).
 const EPOCH_S: u64 = 1_672_531_200;
 const EPOCH_SPAN_S: u64 = 3 * 365 * 24 * 3600;
 const ENDINGS: &[&str] = &[
     "rs", "c", "h", "py", "js", "go", "md", "json", "toml", "txt", "S", "yaml",
 ];
 
-/// What a tree is made from; the same specification gives the same tree.
+/// The parameters of a tree. Equal parameters give identical trees.
 #[derive(Debug, Clone, Copy)]
 pub struct Spec {
-    /// Decides everything.
+    /// Determines all names and content.
     pub seed: u64,
-    /// Regular files.
+    /// Number of regular files.
     pub files: usize,
 }
 
 impl Spec {
-    /// The bench's tree: 160 000 files, about 3.3 GB.
+    /// The benchmark's tree: 160 000 files, about 3.3 GB.
     #[must_use]
     pub fn large(seed: u64) -> Self {
         Self { seed, files: 160_000 }
     }
 }
 
-/// What was made.
+/// The size of a generated tree.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Made {
     /// Regular files.
@@ -78,7 +78,8 @@ impl Maker {
         let mut rng = Rng::part(spec.seed, 0x0064_6972);
         let mut dirs = vec![(PathBuf::new(), 0usize)];
         for number in 1..(spec.files / FILES_PER_DIR).max(1) {
-            // The square prefers early, shallow parents: wide near the top, a few deep branches.
+            // The product of two random numbers favours early, shallow parents: the tree is wide near the top, with a
+            // few deep branches.
             let parent = ((rng.unit() * rng.unit()) * dirs.len() as f64) as usize;
             let parent = if dirs[parent].1 + 1 > DEPTH_MAX { 0 } else { parent };
             let path = dirs[parent].0.join(format!("{}{number}", words.name(&mut rng)));
@@ -117,13 +118,13 @@ impl Maker {
             out.resize(size, 0);
             rng.fill(out);
         } else {
-            // Files of one directory share names, as a module's do.
-            let place = mix(Rng::part(self.spec.seed, origin * 2).below(self.dirs.len() as u64));
-            self.words.write_text(out, size, place, &mut rng);
+            // Files in one directory share names, as the files of a module do.
+            let topic = mix(Rng::part(self.spec.seed, origin * 2).below(self.dirs.len() as u64));
+            self.words.write_text(out, size, topic, &mut rng);
         }
     }
 
-    /// The file whose content `number` has: its own, or that of an earlier one.
+    /// The number of the file whose content file `number` has: itself, or an earlier file if it is a duplicate.
     fn origin(&self, number: u64) -> u64 {
         let draw = mix(self.spec.seed ^ mix(number) ^ 0x6475_7065);
         let is_duplicate = (draw >> 11) as f64 / (1u64 << 53) as f64 <= DUPLICATES;
@@ -134,7 +135,7 @@ impl Maker {
         }
     }
 
-    /// Writes file `number`, with its mode and time, replacing what is there.
+    /// Writes file `number` with its mode and modification time, replacing any existing file.
     pub(super) fn write(
         &self,
         root: &Path,
@@ -168,19 +169,19 @@ impl Maker {
         let symlinks = (self.spec.files as f64 * SYMLINKS) as u64;
         let mut rng = Rng::part(self.spec.seed, 0x006c_696e_6b73);
         for number in 0..symlinks {
-            let at = &self.dirs[rng.index(self.dirs.len())];
-            let up = "../".repeat(at.components().count());
-            // One in twenty points nowhere, as in real trees.
+            let link_dir = &self.dirs[rng.index(self.dirs.len())];
+            let up = "../".repeat(link_dir.components().count());
+            // One link in twenty dangles, as in real trees.
             let target = if rng.chance(0.05) {
                 PathBuf::from(format!("{up}gone/{number}"))
             } else {
                 Path::new(&up).join(self.path(rng.below(self.spec.files as u64)))
             };
-            let link = root.join(at).join(format!("link_{number}"));
+            let link = root.join(link_dir).join(format!("link_{number}"));
             symlink(&target, &link).with_context(|| format!("make the link {}", link.display()))?;
             set_link_time(&link, past(&mut rng))?;
         }
-        // Last: everything before changed the directories' times.
+        // Set the directories' times last, because creating entries changes them.
         for dir in self.dirs.iter().rev() {
             fs::File::open(root.join(dir))?.set_modified(past(&mut rng))?;
         }
@@ -192,7 +193,7 @@ impl Maker {
         })
     }
 
-    /// Number of files of the original.
+    /// Number of files in the unedited tree.
     #[must_use]
     pub fn files(&self) -> u64 {
         self.spec.files as u64
@@ -205,7 +206,7 @@ impl Maker {
     }
 }
 
-/// A symbolic link's own time, which the standard library cannot set.
+/// Sets the times of a symbolic link itself, which the standard library cannot do.
 fn set_link_time(link: &Path, time: SystemTime) -> anyhow::Result<()> {
     let since = time.duration_since(SystemTime::UNIX_EPOCH)?;
     let time = rustix::fs::Timespec {
@@ -230,7 +231,7 @@ fn past(rng: &mut Rng) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::new(seconds, rng.below(1_000_000_000) as u32)
 }
 
-/// Calls `work` for every number below `count`, on all cores, each thread with a buffer of its own.
+/// Calls `work` for every number below `count`, on all cores. Each thread has its own buffer.
 pub(crate) fn in_parallel(
     count: u64,
     work: impl Fn(u64, &mut Vec<u8>) -> anyhow::Result<()> + Sync,
@@ -267,15 +268,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let make = |name: &str, seed| {
             let root = dir.path().join(name);
-            let made = Maker::new(Spec { seed, files: 300 }).make(&root).unwrap();
-            (made, tree::read(&root))
+            let stats = Maker::new(Spec { seed, files: 300 }).make(&root).unwrap();
+            (stats, tree::read(&root))
         };
-        let (made, first) = make("a", 1);
+        let (stats, first) = make("a", 1);
         let (_, again) = make("b", 1);
         let (_, other) = make("c", 2);
         tree::assert_same("same seed", &first, &again);
         assert!(!tree::differences(&first, &other, tree::Strictness::full(), 1).is_empty());
-        assert_eq!(first.len() as u64, made.files + made.dirs + made.symlinks);
+        assert_eq!(first.len() as u64, stats.files + stats.dirs + stats.symlinks);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! A PostgreSQL server that archives its WAL through an agent, with the cluster that keeps it.
+//! A PostgreSQL server that archives its WAL through an agent, together with the Holdfast cluster that stores it.
 
 use super::{Cluster, Output, Process, Server, as_server, transfers};
 use crate::wait;
@@ -10,25 +10,26 @@ use std::{
     process::Command,
 };
 
-/// The agent, and its source.
+/// The name of the agent on the server's host.
 pub const AGENT: &str = "db1";
-/// See [`AGENT`].
+/// The name of the server's source on [`AGENT`].
 pub const SOURCE: &str = "db1/main";
 
-/// Lets an agent back a server up, and archive for it: its `archive_command`. `base` is where the server's user reaches.
+/// Starts an agent that backs up `server` and archives its WAL. Returns the `archive_command` to configure. The
+/// server's user must have access to `base`.
 #[must_use]
 pub fn attach(cluster: &mut Cluster, server: &Server, base: &Path) -> String {
     attach_with(cluster, server, base, "")
 }
 
-/// The same with more lines in the cluster's section of `agent.toml`.
+/// Like `attach`, with extra `lines` in the `[postgres.main]` section of `agent.toml`.
 #[must_use]
 pub fn attach_with(cluster: &mut Cluster, server: &Server, base: &Path, lines: &str) -> String {
-    // Where the server's user reaches it, wherever this was built.
+    // Copy the binary, because the server's user may have no access to the build directory.
     let agent = base.join("holdfast-agent");
     let _ = fs::remove_file(&agent);
     fs::copy(cluster.binaries().agent(), &agent).expect("a copy of the agent's program");
-    fs::set_permissions(&agent, fs::Permissions::from_mode(0o755)).expect("its mode");
+    fs::set_permissions(&agent, fs::Permissions::from_mode(0o755)).expect("to make the copy executable");
     cluster.join_agent(AGENT, &[server.data()]);
     let config = &cluster.agent(AGENT).config;
     let text = fs::read_to_string(config).expect("the agent's configuration");
@@ -54,26 +55,26 @@ pub fn attach_with(cluster: &mut Cluster, server: &Server, base: &Path, lines: &
     )
 }
 
-/// A server that archives.
+/// A server that archives its WAL, and the cluster that receives it.
 #[derive(Debug)]
 pub struct Archiving {
-    // Before what they lie in, so that processes end before their files go.
-    /// Controller and agent.
+    // Declared before `base`, so that the processes exit before their files are removed.
+    /// The controller and the agent.
     pub cluster: Cluster,
-    /// The server; started.
+    /// The running server.
     pub server: Server,
-    /// Where the server's user reaches everything.
+    /// A directory that the server's user can access.
     pub base: tempfile::TempDir,
 }
 
 impl Archiving {
-    /// Starts all of it. `settings` are appended to `postgresql.conf`.
+    /// Starts the cluster and the server. `settings` are appended to `postgresql.conf`.
     #[must_use]
     pub fn start(settings: &str) -> Self {
         Self::start_with(settings, "")
     }
 
-    /// The same with a spool of that size at its agent.
+    /// Like `start`, with a spool of the given size on the agent.
     #[must_use]
     pub fn start_spooling(size: &str) -> Self {
         Self::start_with("", &format!("spool = \"{size}\""))
@@ -83,10 +84,11 @@ impl Archiving {
         Self::start_in(Cluster::start(), settings, lines)
     }
 
-    /// The same in a cluster that is there, with more lines for `postgresql.conf` and the cluster's section of `agent.toml`.
+    /// Like `start`, in an existing cluster. `settings` are appended to `postgresql.conf`, and `lines` to the
+    /// `[postgres.main]` section of `agent.toml`.
     ///
     /// # Panics
-    /// When something does not start.
+    /// If a process does not start.
     #[must_use]
     pub fn start_in(cluster: Cluster, settings: &str, lines: &str) -> Self {
         let base = Server::base();
@@ -94,10 +96,10 @@ impl Archiving {
         Self::start_on(cluster, base, server, settings, lines)
     }
 
-    /// The same with a server that was made below `base`, and is not started yet.
+    /// Like `start_in`, with a server that was initialised below `base` but not started.
     ///
     /// # Panics
-    /// When something does not start.
+    /// If a process does not start.
     #[must_use]
     pub fn start_on(
         mut cluster: Cluster,
@@ -122,19 +124,19 @@ impl Archiving {
         this
     }
 
-    /// A path that the server's user reaches.
+    /// A path that the server's user can access.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.base.path().join(name)
     }
 
-    /// Changes the text of `agent.toml`, and starts the agent again.
+    /// Edits the text of `agent.toml` and restarts the agent.
     ///
     /// # Panics
-    /// When the file cannot be changed.
+    /// If the file cannot be changed.
     pub fn reconfigure(&mut self, change: impl FnOnce(String) -> String) {
         self.cluster.kill_agent(AGENT);
-        wait::until("the agent to be gone", || {
+        wait::until("the agent to disconnect", || {
             (!self.cluster.is_connected(AGENT)).then_some(())
         });
         let config = &self.cluster.agent(AGENT).config;
@@ -144,7 +146,8 @@ impl Archiving {
         self.cluster.wait_connected(AGENT);
     }
 
-    /// Runs a `restore` or `recover` into a new directory, and starts the server there; that server, and the command's messages.
+    /// Runs a `restore` or `recover` command into a new directory and starts a server there. Returns that server and
+    /// the command's standard error.
     #[must_use]
     pub fn started_copy(&self, name: &str, command: &[&str]) -> (Server, String) {
         let copy = Server::at(&self.path(name), &self.path(&format!("{name}.socket"))).adopt();
@@ -155,9 +158,9 @@ impl Archiving {
         (copy, output.ok().stderr)
     }
 
-    /// Ends the segment that is written to, and waits until everything before is archived.
+    /// Switches to a new WAL segment and waits until all earlier ones are archived.
     pub fn archive_all(&self) {
-        // A segment that nothing was written to is not ended.
+        // Write a record first: the server does not switch away from an empty segment.
         self.server
             .execute("SELECT pg_create_restore_point('archive_all')");
         let name = self
@@ -167,7 +170,7 @@ impl Archiving {
         self.wait_archived(&name);
     }
 
-    /// Waits until the server was told that a segment is archived.
+    /// Waits until the server has marked a segment as archived.
     pub fn wait_archived(&self, name: &str) {
         wait::until("the segment to be archived", || {
             let done = format!("pg_wal/archive_status/{name}.done");
@@ -175,24 +178,24 @@ impl Archiving {
         });
     }
 
-    /// Where the agent spools.
+    /// The agent's spool directory.
     #[must_use]
     pub fn spool(&self) -> PathBuf {
         self.cluster.agent(AGENT).state_dir.join("spool/main")
     }
 
-    /// Files of WAL that wait in the spool, and the bytes of all that lies there.
+    /// The names of the WAL files in the spool, and the total size of all its files in bytes.
     ///
     /// # Panics
-    /// When the spool cannot be looked into.
+    /// If the spool cannot be listed.
     #[must_use]
     pub fn spooled(&self) -> (Vec<String>, u64) {
         let (mut names, mut bytes) = (Vec::new(), 0);
         for entry in fs::read_dir(self.spool()).into_iter().flatten() {
             let entry = entry.expect("an entry of the spool");
             let name = entry.file_name().to_string_lossy().into_owned();
-            // What is gone meanwhile takes no room.
-            bytes += entry.metadata().map_or(0, |about| about.len());
+            // A file that was just removed counts as empty.
+            bytes += entry.metadata().map_or(0, |metadata| metadata.len());
             if name.starts_with("0000") && !name.ends_with(".unfinished") {
                 names.push(name);
             }
@@ -201,27 +204,32 @@ impl Archiving {
         (names, bytes)
     }
 
-    /// Waits until nothing waits in the spool.
+    /// Waits until the spool contains no WAL files.
     pub fn wait_drained(&self) {
         wait::until("the spool to be drained", || {
             self.spooled().0.is_empty().then_some(())
         });
     }
 
-    /// Files that the server has ready and nobody took.
+    /// Number of WAL files that the server has marked ready and that are not archived yet.
     ///
     /// # Panics
-    /// When the server's directory cannot be read.
+    /// If the server's directory cannot be read.
     #[must_use]
     pub fn ready(&self) -> usize {
         let dir = self.server.data().join("pg_wal/archive_status");
         let entries = fs::read_dir(dir).expect("the archive's status").flatten();
         entries
-            .filter(|entry| entry.path().extension().is_some_and(|end| end == "ready"))
+            .filter(|entry| {
+                entry
+                    .path()
+                    .extension()
+                    .is_some_and(|extension| extension == "ready")
+            })
             .count()
     }
 
-    /// Names in the journal.
+    /// The names of the WAL files in the journal.
     #[must_use]
     pub fn kept(&self) -> Vec<String> {
         let rows = self
@@ -233,13 +241,13 @@ impl Archiving {
         rows.iter().map(name).collect()
     }
 
-    /// The agent's program as the server runs it: `wal`, `push` or `fetch`, and more.
+    /// Runs `holdfast-agent` as the server's user. `args` starts with `wal push` or `wal fetch`.
     #[must_use]
     pub fn agent(&self, args: &[&str]) -> Output {
         Output::of(self.agent_command(args))
     }
 
-    /// The same, not run yet.
+    /// Builds the command that `agent` runs.
     #[must_use]
     pub fn agent_command(&self, args: &[&str]) -> Command {
         let mut command = as_server(&self.server, &self.path("holdfast-agent"));
@@ -251,7 +259,7 @@ impl Archiving {
         command
     }
 
-    /// Money moves from now on, until the process is stopped: see [`transfers`].
+    /// Starts a workload of money transfers that runs until the process is stopped. See [`transfers`].
     #[must_use]
     pub fn workload(&self, clients: u32, rate: u32) -> Process {
         transfers::begin(&self.server, &self.path("transfer.sql"), clients, rate)

@@ -1,4 +1,4 @@
-//! Where the programs under test are.
+//! Locates the programs under test.
 
 use std::{
     io,
@@ -6,7 +6,7 @@ use std::{
     time::SystemTime,
 };
 
-/// Names the directory of the programs, when they are not beside the test's own.
+/// The environment variable that names the programs' directory, if it is not the one that the test was built into.
 const BIN_DIR: &str = "HOLDFAST_BIN_DIR";
 
 /// The three programs.
@@ -16,16 +16,17 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Finds them: `HOLDFAST_BIN_DIR`, else the profile's directory that this very test was built into. Programs
-    /// that are missing or older than their sources end the test: it would say nothing about this state.
+    /// Finds the programs in `HOLDFAST_BIN_DIR`, or else in the Cargo profile directory of the running test.
+    ///
+    /// Panics if a program is missing or older than its sources, because the test would not cover the current code.
     #[must_use]
     pub fn find() -> Self {
         let dir = match std::env::var_os(BIN_DIR) {
             Some(dir) => PathBuf::from(dir),
             None => {
-                let me = std::env::current_exe().expect("the path of this test");
+                let test_exe = std::env::current_exe().expect("the path of this test");
                 // target/<profile>/deps/<test> or target/<profile>/<program>
-                let dir = me.parent().expect("a directory").to_path_buf();
+                let dir = test_exe.parent().expect("a directory").to_path_buf();
                 if dir.ends_with("deps") {
                     dir.parent().expect("a profile").to_path_buf()
                 } else {
@@ -52,7 +53,7 @@ impl Binaries {
         found
     }
 
-    /// The programs in that directory.
+    /// Uses the programs in `dir`.
     #[must_use]
     pub fn at(dir: PathBuf) -> Self {
         Self { dir }
@@ -76,15 +77,15 @@ impl Binaries {
         self.dir.join("holdfastctl")
     }
 
-    /// The directory of all of them.
+    /// The directory that contains the programs.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 }
 
-/// A source file that changed after the program was built, by the list that cargo leaves beside a program. Without a
-/// list it was built elsewhere, and nothing can be said.
+/// Returns a source file that changed after `program` was built, according to Cargo's `.d` file. Without that file, the
+/// program was built elsewhere and cannot be checked.
 fn newer_source(program: &Path) -> io::Result<Option<PathBuf>> {
     let list = match std::fs::read_to_string(program.with_extension("d")) {
         Ok(list) => list,
@@ -93,13 +94,13 @@ fn newer_source(program: &Path) -> io::Result<Option<PathBuf>> {
     };
     let built = std::fs::metadata(program)?.modified()?;
     let changed = |source: &Path| -> Option<SystemTime> { source.metadata().ok()?.modified().ok() };
-    // One that is gone was renamed or removed since: that is a change too.
+    // A missing source file was renamed or removed, which also counts as a change.
     Ok(sources(&list)
         .into_iter()
         .find(|source| changed(source).is_none_or(|changed| changed > built)))
 }
 
-/// The files of a rule as make writes it: `program: file file …`, with spaces in names behind a backslash.
+/// Parses the files of a Makefile rule, `program: file file …`. Spaces in names are escaped with a backslash.
 fn sources(list: &str) -> Vec<PathBuf> {
     let rule = list.lines().next().unwrap_or_default();
     let files = rule.split_once(": ").map_or("", |(_, files)| files);

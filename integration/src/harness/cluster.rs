@@ -1,4 +1,4 @@
-//! A controller and its agents, started from nothing through the same commands that an operator types.
+//! A test cluster of one controller and its agents, set up from scratch with the commands that an operator uses.
 
 use super::{
     binaries::Binaries,
@@ -15,34 +15,35 @@ use std::{
     process::Command,
 };
 
-/// What differs from an ordinary cluster.
+/// Deviations from the default test cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Where the cluster's own directory is made; the system's temporary directory otherwise.
+    /// Parent of the cluster's directory. Defaults to the system's temporary directory.
     pub base: Option<PathBuf>,
-    /// The controller's `data_dir`, when it must lie elsewhere (a file system under test).
+    /// Overrides the controller's `data_dir`, for example with a file system under test.
     pub data_dir: Option<PathBuf>,
-    /// The store's directory, when it must lie elsewhere.
+    /// Overrides the store's directory.
     pub store_dir: Option<PathBuf>,
-    /// The agents' state directories lie below this one.
+    /// Overrides the parent of the agents' state directories.
     pub agents_dir: Option<PathBuf>,
-    /// `reserve` of the store, such as `1MiB`.
+    /// The store's `reserve`, such as `1MiB`.
     pub reserve: Option<String>,
     /// Receiver of traces, such as `http://127.0.0.1:4317`.
     pub otlp_endpoint: Option<String>,
-    /// Further environment of every process.
+    /// Additional environment variables for every process.
     pub env: Vec<(String, String)>,
-    /// Filter of the log, when not the harness' own.
+    /// Overrides the harness's log filter.
     pub log: Option<String>,
-    /// The agents' settings of the engine that are not the default, such as `("workers", 2)`.
+    /// Settings for the `pipeline` section of `agent.toml`, such as `("workers", 2)`.
     pub pipeline: Vec<(String, i64)>,
-    /// The umask that every process is started with, such as `022`; that of the test otherwise.
+    /// The umask of every process, such as `022`. Defaults to that of the test.
     pub umask: Option<&'static str>,
-    /// Keep the automatic test restores that `join` configures. Most tests count jobs or move the clock, and do without.
+    /// Keeps the automatic test restores that `join` configures. Off by default, because most tests count jobs or move
+    /// the clock.
     pub automatic_tests: bool,
-    /// The first controller's address; a free port on loopback otherwise.
+    /// The first controller's address. Defaults to a free loopback port.
     pub address: Option<String>,
-    /// Directory of other programs than those under test, such as a release's.
+    /// A directory of programs to run instead of those under test, such as an earlier release.
     pub programs: Option<PathBuf>,
 }
 
@@ -55,14 +56,14 @@ pub struct Agent {
     pub config: PathBuf,
     /// Its `state_dir`.
     pub state_dir: PathBuf,
-    /// The running process, if it runs.
+    /// Its process, if it is running.
     pub process: Option<Process>,
 }
 
-/// One cluster in a directory of its own; everything ends and goes with it.
+/// A cluster in its own temporary directory. Dropping it kills the processes and removes the directory.
 #[derive(Debug)]
 pub struct Cluster {
-    // Before `dir`, so that processes end before their files go.
+    // Declared before `dir`, so that the processes exit before their files are removed.
     controller: Option<Process>,
     agents: BTreeMap<String, Agent>,
     options: Options,
@@ -72,13 +73,13 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Founds a cluster and starts its controller.
+    /// Initialises a cluster and starts its controller.
     #[must_use]
     pub fn start() -> Self {
         Self::start_with(Options::default())
     }
 
-    /// The same, with differences.
+    /// Like `start`, with options.
     #[must_use]
     pub fn start_with(options: Options) -> Self {
         let mut cluster = Self::init(options);
@@ -87,7 +88,7 @@ impl Cluster {
         cluster
     }
 
-    /// Founds a cluster and starts nothing.
+    /// Initialises a cluster without starting any process.
     #[must_use]
     pub fn init(options: Options) -> Self {
         let base = options.base.clone().unwrap_or_else(std::env::temp_dir);
@@ -149,9 +150,9 @@ impl Cluster {
         format!("[telemetry]\nlog = \"console\"\n{otlp}")
     }
 
-    // --- Places -------------------------------------------------------------
+    // --- Paths --------------------------------------------------------------
 
-    /// The directory that holds everything, for a test's own files too.
+    /// The cluster's root directory. Tests may put their own files in it.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
@@ -169,7 +170,7 @@ impl Cluster {
         self.controller_dir().join("controller.toml")
     }
 
-    /// Raft log, catalog, index.
+    /// The directory of the Raft log, the catalog and the chunk index.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.options
@@ -178,7 +179,7 @@ impl Cluster {
             .unwrap_or_else(|| self.controller_dir().join("data"))
     }
 
-    /// The one directory store.
+    /// The directory of the primary store.
     #[must_use]
     pub fn store_dir(&self) -> PathBuf {
         self.options
@@ -187,7 +188,7 @@ impl Cluster {
             .unwrap_or_else(|| self.dir.path().join("store"))
     }
 
-    /// The admin's context and keys.
+    /// The directory of the administrator's context and keys.
     #[must_use]
     pub fn config_dir(&self) -> PathBuf {
         self.dir.path().join("admin")
@@ -211,7 +212,7 @@ impl Cluster {
         &self.binaries
     }
 
-    /// A command of ours with this cluster's environment.
+    /// A command that runs `program` with this cluster's environment.
     #[must_use]
     pub fn command(&self, program: &Path) -> Command {
         let mut command = match self.options.umask {
@@ -243,7 +244,7 @@ impl Cluster {
 
     // --- Controller ---------------------------------------------------------
 
-    /// Starts the controller, with a trap if it is to be killed on its way up.
+    /// Starts the controller. A `trap` can kill it during startup.
     pub fn start_controller(&mut self, trap: Option<Trap>) {
         self.controller = None;
         let mut command = self.command(&self.binaries.controller());
@@ -261,32 +262,32 @@ impl Cluster {
         self.controller.take()
     }
 
-    /// kill -9.
+    /// Kills the controller with SIGKILL.
     pub fn kill_controller(&mut self) {
         if let Some(process) = self.controller.take() {
             process.kill();
         }
     }
 
-    /// SIGTERM, and waits for a clean end.
+    /// Stops the controller with SIGTERM and asserts that it exits cleanly.
     pub fn stop_controller(&mut self) {
         if let Some(process) = self.controller.take() {
             let status = process.terminate();
             assert!(
                 status.success(),
-                "the controller ended with {status} after SIGTERM\n{}",
+                "the controller exited with {status} after SIGTERM\n{}",
                 process.tail(40)
             );
         }
     }
 
-    /// An address at which a controller could listen.
+    /// A free address for another controller.
     #[must_use]
     pub fn next_address(&self) -> String {
         format!("127.0.0.1:{}", free_port())
     }
 
-    /// Lets a controller that was stopped listen elsewhere from its next start on.
+    /// Changes the address on which the stopped controller listens after its next start.
     pub fn move_controller(&mut self, address: &str) {
         let config = fs::read_to_string(self.controller_config()).unwrap();
         fs::write(self.controller_config(), config.replace(&self.address, address)).unwrap();
@@ -298,7 +299,7 @@ impl Cluster {
         wait::until("the controller to answer", || {
             let controller = self.controller();
             if let Some(status) = controller.exited() {
-                panic!("the controller ended with {status}\n{}", controller.tail(40));
+                panic!("the controller exited with {status}\n{}", controller.tail(40));
             }
             (self.ctl(["status"]).code == 0).then_some(())
         });
@@ -313,7 +314,7 @@ impl Cluster {
 
     // --- Agents -------------------------------------------------------------
 
-    /// Token, join and start of a new agent that may read `allow`; returns once it is connected.
+    /// Creates a token, joins and starts a new agent that may read `allow`. Returns once it is connected.
     pub fn add_agent(&mut self, name: &str, allow: &[&Path]) {
         self.join_agent(name, allow);
         self.start_agent(name, None);
@@ -335,7 +336,7 @@ impl Cluster {
         self.wait_connected(name);
     }
 
-    /// Token and join, without starting it.
+    /// Creates a token and joins an agent, without starting it.
     pub fn join_agent(&mut self, name: &str, allow: &[&Path]) {
         let token = self.dir.path().join(format!("{name}.token"));
         let _ = self
@@ -350,7 +351,7 @@ impl Cluster {
         self.rejoin_agent(name, &token, allow);
     }
 
-    /// Joins with a token that the test made, into the agent's usual directories.
+    /// Joins an agent with a token that the test created, using the agent's usual directories.
     pub fn rejoin_agent(&mut self, name: &str, token: &Path, allow: &[&Path]) {
         let base = self
             .options
@@ -380,7 +381,7 @@ impl Cluster {
         self.agents.insert(name.into(), agent);
     }
 
-    /// Our telemetry, and a restore target for tests that restore onto the agent's host.
+    /// Adds the harness's settings: telemetry, the pipeline options, and a restore target on the agent's host.
     fn adjust_agent_toml(&self, config: &Path) {
         let mut table: toml::Table = fs::read_to_string(config).unwrap().parse().unwrap();
         let telemetry: toml::Table = self.telemetry_toml().parse().unwrap();
@@ -406,7 +407,7 @@ impl Cluster {
         fs::write(config, toml::to_string(&table).unwrap()).unwrap();
     }
 
-    /// Starts a joined agent, with a trap if it is to be killed in some phase.
+    /// Starts a joined agent. A `trap` can kill it in a given phase.
     pub fn start_agent(&mut self, name: &str, trap: Option<Trap>) {
         let mut command = self.command(&self.binaries.agent());
         let agent = self.agents.get_mut(name).expect("a joined agent");
@@ -427,26 +428,26 @@ impl Cluster {
         self.agent(name).process.as_ref().expect("a started agent")
     }
 
-    /// kill -9.
+    /// Kills the agent with SIGKILL.
     pub fn kill_agent(&mut self, name: &str) {
         if let Some(process) = self.agents.get_mut(name).and_then(|agent| agent.process.take()) {
             process.kill();
         }
     }
 
-    /// Waits until the controller has the agent's control stream.
+    /// Waits until the agent is connected to the controller.
     pub fn wait_connected(&self, name: &str) {
         wait::until(&format!("agent {name} to connect"), || {
             if let Some(process) = &self.agent(name).process
                 && let Some(status) = process.exited()
             {
-                panic!("agent {name} ended with {status}\n{}", process.tail(40));
+                panic!("agent {name} exited with {status}\n{}", process.tail(40));
             }
             self.is_connected(name).then_some(())
         });
     }
 
-    /// Whether the controller has the agent's control stream now.
+    /// Whether the agent is currently connected to the controller.
     #[must_use]
     pub fn is_connected(&self, name: &str) -> bool {
         let output = self.ctl(["get", "agents", "-o", "json"]);
@@ -459,7 +460,7 @@ impl Cluster {
 
     // --- Operator -----------------------------------------------------------
 
-    /// Runs `holdfastctl` to its end.
+    /// Runs `holdfastctl` to completion.
     pub fn ctl<A: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = A>) -> Output {
         let mut command = self.command(&self.binaries.ctl());
         command.args(args);
@@ -471,7 +472,8 @@ impl Cluster {
         self.apply(&source_document(source, root, &[]));
     }
 
-    /// Applies documents. Sources that name no policy get none: what runs by itself would meet what a test does.
+    /// Applies YAML documents. Unless they name a policy, sources get `policy: none`, so that scheduled backups do not
+    /// interfere with the test.
     pub fn apply(&self, document: &str) {
         let file = self.dir.path().join("applied.yaml");
         let document = if document.contains("policy:") {
@@ -485,22 +487,22 @@ impl Cluster {
             .ok();
     }
 
-    /// Backs up and waits for the end, whatever it is.
+    /// Runs a backup and waits for it to finish, whether or not it succeeds.
     pub fn backup(&self, source: &str) -> Output {
         self.ctl(["backup", "run", source, "--wait"])
     }
 
-    /// Restores `what` (source, source@snapshot …) to a directory of this machine.
-    pub fn restore(&self, what: &str, to: &Path) -> Output {
+    /// Restores `selector` (`SOURCE`, `SOURCE@SNAPSHOT`, …) to a local directory.
+    pub fn restore(&self, selector: &str, to: &Path) -> Output {
         self.ctl([
             OsStr::new("restore"),
-            OsStr::new(what),
+            OsStr::new(selector),
             OsStr::new("--to"),
             to.as_os_str(),
         ])
     }
 
-    /// Ids of the visible snapshots of a source, newest first.
+    /// IDs of the visible snapshots of a source, newest first.
     #[must_use]
     pub fn snapshots(&self, source: &str) -> Vec<String> {
         self.ctl(["get", "snapshots", "-o", "json"])
@@ -512,15 +514,15 @@ impl Cluster {
             .collect()
     }
 
-    /// Restores a snapshot of a one-root source into a fresh directory, compares, and removes it again.
-    pub fn assert_restores(&self, what: &str, source_root: &Path, expected: &tree::Tree) {
+    /// Restores a snapshot of a single-root source into a temporary directory and asserts that it equals `expected`.
+    pub fn assert_restores(&self, selector: &str, source_root: &Path, expected: &tree::Tree) {
         let target = tempfile::Builder::new()
             .prefix("restore-")
             .tempdir_in(self.dir.path())
             .unwrap();
         let to = target.path().join("to");
-        let _ = self.restore(what, &to).ok();
-        tree::assert_same(what, expected, &tree::read(&restored_root(&to, source_root)));
+        let _ = self.restore(selector, &to).ok();
+        tree::assert_same(selector, expected, &tree::read(&restored_root(&to, source_root)));
     }
 }
 
@@ -530,7 +532,7 @@ pub fn restored_root(target: &Path, source_root: &Path) -> PathBuf {
     target.join(source_root.strip_prefix("/").expect("an absolute root"))
 }
 
-/// A source document of one root.
+/// A source document with a single root.
 #[must_use]
 pub fn source_document(source: &str, root: &Path, exclude: &[&str]) -> String {
     let exclude: String = exclude

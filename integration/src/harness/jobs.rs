@@ -1,4 +1,4 @@
-//! Jobs of a cluster, as the command line shows them, and the threads that carry them out.
+//! Helpers for observing a cluster's jobs through `holdfastctl`, and the threads that run them.
 
 use super::{Cluster, Output};
 use crate::wait;
@@ -21,7 +21,7 @@ pub struct Thread {
 }
 
 impl Cluster {
-    /// Asks for a backup and waits for nothing; the job's id.
+    /// Starts a backup without waiting for it, and returns the job's ID.
     #[must_use]
     pub fn start_backup(&self, source: &str) -> String {
         self.ctl(["backup", "run", source]).ok().text().trim().to_string()
@@ -33,17 +33,17 @@ impl Cluster {
         self.ctl(["get", "jobs", id, "-o", "json"]).ok().rows().remove(0)
     }
 
-    /// Looks at a job until it is as wanted.
-    pub fn wait_for_job(&self, id: &str, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+    /// Polls a job until `wanted` accepts it. `description` names that state in the failure message.
+    pub fn wait_for_job(&self, id: &str, description: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let mut last = Value::Null;
         let found = wait::poll(wait::PATIENCE, || {
             last = self.job(id);
             wanted(&last).then(|| last.clone())
         });
-        found.unwrap_or_else(|| panic!("job {id} was never {what}: {last:#}"))
+        found.unwrap_or_else(|| panic!("job {id} was never {description}: {last:#}"))
     }
 
-    /// Runs the command line beside the test.
+    /// Runs `holdfastctl` on a background thread.
     #[must_use]
     pub fn ctl_beside(&self, args: &[&str]) -> JoinHandle<Output> {
         let mut command = self.command(&self.binaries().ctl());
@@ -51,13 +51,13 @@ impl Cluster {
         std::thread::spawn(move || Output::of(command))
     }
 
-    /// Applies a source of one root with limits, as YAML in one line, for example `{bandwidth: 1MiB/s}`.
+    /// Declares a single-root source with `limits` in YAML flow style, such as `{bandwidth: 1MiB/s}`.
     pub fn apply_limits(&self, source: &str, root: &Path, limits: &str) {
         let document = super::source_document(source, root, &[]);
         self.apply(&format!("{document}limits: {limits}\n"));
     }
 
-    /// Bytes of packs that the catalog knows.
+    /// Total size of the packs in the catalog, in bytes.
     #[must_use]
     pub fn pack_bytes(&self) -> u64 {
         let status = self.ctl(["status", "-o", "json"]).ok().json();
@@ -68,14 +68,14 @@ impl Cluster {
             .sum()
     }
 
-    /// What is being received at the store.
+    /// The temporary files of the uploads that the store is receiving.
     #[must_use]
     pub fn uploads_under_way(&self) -> Vec<PathBuf> {
         entries(&self.store_dir().join("tmp"))
     }
 }
 
-/// What is in a directory; nothing when it is not there.
+/// The sorted entries of a directory; empty if it does not exist.
 #[must_use]
 pub fn entries(dir: &Path) -> Vec<PathBuf> {
     let Ok(found) = fs::read_dir(dir) else {
@@ -86,7 +86,7 @@ pub fn entries(dir: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Threads of a process whose names begin so.
+/// The threads of a process whose names start with `prefix`.
 #[must_use]
 pub fn threads(pid: u32, prefix: &str) -> Vec<Thread> {
     let tasks = entries(Path::new(&format!("/proc/{pid}/task")));
@@ -95,13 +95,13 @@ pub fn threads(pid: u32, prefix: &str) -> Vec<Thread> {
     found
 }
 
-/// None when it ended meanwhile.
+/// Reads a thread's `/proc` entry. Returns `None` if the thread has exited.
 fn thread(task: &Path) -> Option<Thread> {
     let stat = fs::read_to_string(task.join("stat")).ok()?;
-    // The name stands in brackets and may hold anything; the numbers follow the last one.
+    // The name is in parentheses and may contain any character. The numbers follow the last parenthesis.
     let (head, rest) = stat.rsplit_once(')')?;
     let (id, name) = head.split_once(" (")?;
-    // proc(5): nice is field 19, and the third one is the first behind the name.
+    // proc(5): nice is field 19, and the first field after the name is field 3.
     let nice = rest.split_ascii_whitespace().nth(19 - 3)?;
     Some(Thread {
         name: name.into(),

@@ -1,35 +1,36 @@
-//! Who is killed when, among a server that archives, its agent and the controller.
+//! Kills an archiving PostgreSQL server, its agent or the controller in a chosen phase, and restarts it.
 
 use super::{Archiving, Process, Trap, archiving::AGENT};
 use crate::wait;
 use std::{fs, time::Duration};
 
-/// One of the three.
+/// One of the three processes involved in archiving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Who {
     /// The agent on the server's host.
     Agent,
     /// The controller.
     Controller,
-    /// PostgreSQL; kill -9 of it is what an immediate stop is at its worst.
+    /// The PostgreSQL server. SIGKILL is the worst case of an immediate shutdown.
     Server,
 }
 
 impl Archiving {
-    /// The process of one that announces phases.
+    /// The process of the agent or the controller, which announce their phases.
     ///
     /// # Panics
-    /// For the server, which announces none.
+    /// For the server, which announces no phases.
     #[must_use]
-    pub fn watched(&self, who: Who) -> &Process {
-        match who {
+    pub fn watched(&self, participant: Who) -> &Process {
+        match participant {
             Who::Agent => self.cluster.agent_process(AGENT),
             Who::Controller => self.cluster.controller(),
             Who::Server => panic!("servers announce no phases"),
         }
     }
 
-    /// Kills `victim` when `watched` is next in `phase`; the server by [`Self::spring`], which must be called in any case.
+    /// Sets a trap that kills `victim` when `watched` next enters `phase`. [`Self::kill_and_restart_in_phase`] must be
+    /// called afterwards in every case; a server is killed only by that call.
     pub fn arm(&self, watched: Who, phase: &str, delay: Duration, victim: Who) {
         let handle = match victim {
             Who::Agent | Who::Controller => self.watched(victim).victim(),
@@ -42,8 +43,8 @@ impl Archiving {
         });
     }
 
-    /// Waits until `watched` is in `phase`, counting from `mark`, and `victim` was killed in it; then it is started again.
-    /// Gives up, and says so, when `is_over` before that.
+    /// Waits until `watched` has entered `phase` after the output position `mark`, ensures that `victim` is killed, and
+    /// restarts it. Returns `false` without killing if `is_over` becomes true first.
     pub fn spring(
         &mut self,
         watched: Who,
@@ -51,35 +52,35 @@ impl Archiving {
         victim: Who,
         is_over: impl Fn() -> bool,
     ) -> bool {
-        let came = wait::poll(wait::PATIENCE, || {
-            // In this order: what came came before it was over.
+        let reached = wait::poll(wait::PATIENCE, || {
+            // Check `is_over` first, so that a phase reached just before the end is not missed.
             let is_over = is_over();
             let process = self.watched(watched);
-            let came = match victim {
+            let reached = match victim {
                 Who::Server => process.announced(mark, phase),
                 Who::Agent | Who::Controller => process.sprung(),
             };
-            (came || is_over).then_some(came)
+            (reached || is_over).then_some(reached)
         });
-        let came = came.unwrap_or_else(|| panic!("{phase} of {watched:?} did not come"));
+        let reached = reached.unwrap_or_else(|| panic!("{phase} of {watched:?} was not reached"));
         self.watched(watched).disarm();
-        if came {
+        if reached {
             self.kill(victim);
             self.restart(victim);
         }
-        came
+        reached
     }
 
-    fn kill(&mut self, who: Who) {
-        match who {
+    fn kill(&mut self, participant: Who) {
+        match participant {
             Who::Agent => self.cluster.kill_agent(AGENT),
             Who::Controller => self.cluster.kill_controller(),
             Who::Server => self.server.kill(),
         }
     }
 
-    fn restart(&mut self, who: Who) {
-        match who {
+    fn restart(&mut self, participant: Who) {
+        match participant {
             Who::Agent => self.cluster.start_agent(AGENT, None),
             Who::Controller => self.cluster.start_controller(None),
             Who::Server => {

@@ -1,4 +1,4 @@
-//! Several controllers, added and replaced with the commands that an operator types.
+//! A cluster of several controllers, which are added and replaced with the commands that an operator uses.
 
 use super::{Cluster, Output, Process};
 use crate::wait;
@@ -12,11 +12,11 @@ use std::{
 /// One controller and its files.
 #[derive(Debug)]
 pub struct Member {
-    /// Where it listens.
+    /// Its listen address.
     pub address: String,
     /// Its `controller.toml`.
     pub config: PathBuf,
-    /// Raft log, catalog and index.
+    /// The directory of its Raft log, catalog and chunk index.
     pub data_dir: PathBuf,
     /// Its store.
     pub store_dir: PathBuf,
@@ -29,7 +29,7 @@ pub struct Member {
 /// The controllers of a [`Cluster`] by name: `ctl1`, `ctl2` and so on.
 #[derive(Debug)]
 pub struct Members {
-    /// Those that have joined and were not removed.
+    /// The members that have joined and were not removed.
     pub all: BTreeMap<String, Member>,
     joined: usize,
 }
@@ -171,7 +171,7 @@ impl Members {
         self.grow(cluster, 1);
     }
 
-    /// The members other than that one.
+    /// The names of all members except `name`.
     #[must_use]
     pub fn except(&self, name: &str) -> Vec<String> {
         self.all.keys().filter(|other| *other != name).cloned().collect()
@@ -179,8 +179,9 @@ impl Members {
 }
 
 impl Cluster {
-    /// Polls `cluster members` until its rows are as wanted. Each time, equal applied indexes must have equal hashes.
-    pub fn wait_for_members(&self, what: &str, wanted: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+    /// Polls `cluster members` until `wanted` accepts its rows. Every poll also asserts that members with the same
+    /// applied index have the same catalog hash.
+    pub fn wait_for_members(&self, description: &str, wanted: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         let mut last = String::new();
         let found = wait::poll(wait::PATIENCE, || {
             let output = self.ctl(["cluster", "members", "-o", "json"]);
@@ -197,7 +198,7 @@ impl Cluster {
             }
             wanted(&rows).then_some(rows)
         });
-        found.unwrap_or_else(|| panic!("the members were never {what}: {last}"))
+        found.unwrap_or_else(|| panic!("the members were never {description}: {last}"))
     }
 
     /// Waits until all members are in-sync voters; returns the leader's name.

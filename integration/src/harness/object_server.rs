@@ -1,4 +1,4 @@
-//! Servers of S3 and Azure Blob Storage on loopback, and a proxy that makes their requests fail.
+//! S3 and Azure Blob Storage servers on loopback, and proxies that inject faults into their requests.
 
 use super::{
     Process, free_port,
@@ -19,14 +19,14 @@ use std::{
     },
 };
 
-/// One server with its data.
+/// A running object storage server and its data directory.
 pub struct ObjectServer {
     _process: Process,
     dir: tempfile::TempDir,
     scheme: &'static str,
-    /// Where it listens.
+    /// Its port on loopback.
     pub port: u16,
-    /// Whether it refuses wrong keys; moto does not.
+    /// Whether it rejects wrong access keys; moto does not.
     pub checks_keys: bool,
     /// Whether Object Lock and versions are tested on it.
     pub has_locks: bool,
@@ -36,7 +36,7 @@ impl ObjectServer {
     /// The secret key of every server.
     pub const SECRET: &str = "b25seSBmb3IgdGVzdHMgb2YgaG9sZGZhc3Qh";
 
-    /// MinIO where it is installed, otherwise moto.
+    /// Starts MinIO if it is installed, otherwise moto.
     #[must_use]
     pub fn s3() -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
@@ -74,7 +74,7 @@ impl ObjectServer {
         }
     }
 
-    /// SeaweedFS with its S3 gateway.
+    /// Starts SeaweedFS with its S3 gateway.
     #[must_use]
     pub fn seaweedfs() -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
@@ -98,7 +98,7 @@ impl ObjectServer {
         Self::start("s3", command, dir, port, true)
     }
 
-    /// `rclone serve s3` over a directory.
+    /// Starts `rclone serve s3` over a directory.
     #[must_use]
     pub fn rclone() -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
@@ -119,7 +119,7 @@ impl ObjectServer {
         Self::start("s3", command, dir, port, true)
     }
 
-    /// Azurite.
+    /// Starts Azurite.
     #[must_use]
     pub fn azure() -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
@@ -166,19 +166,19 @@ impl ObjectServer {
         }
     }
 
-    /// Where MinIO keeps its data.
+    /// The directory in which MinIO keeps its data.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The location of a store there.
+    /// The location of a store on this server.
     #[must_use]
     pub fn location(&self, prefix: &str) -> String {
         format!("{}://backups/{prefix}", self.scheme)
     }
 
-    /// Writes a credentials file that reaches it through a port: its own, or a proxy's.
+    /// Writes a credentials file that reaches the server through `port`: its own or a proxy's.
     #[must_use]
     pub fn credentials(&self, port: u16, secret: &str) -> PathBuf {
         let text = match self.scheme {
@@ -195,24 +195,26 @@ impl ObjectServer {
         path
     }
 
-    /// The port of a proxy at which every third request fails, as long as `faults` can be counted down.
+    /// Starts a proxy that fails a third of the requests at random, and returns its port. Each fault decrements
+    /// `faults`, and none is injected at zero.
     #[must_use]
     pub fn faulty_proxy(&self, seed: u64, faults: Arc<AtomicUsize>) -> u16 {
         let (port, rng) = (self.port, Mutex::new(Rng::new(seed)));
         http_mock::serve(move |request| {
             let fault = {
                 let mut rng = rng.lock().unwrap();
-                let strikes = rng.below(3) == 0
+                let inject = rng.below(3) == 0
                     && faults
                         .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
                         .is_ok();
-                strikes.then(|| FAULTS[rng.index(FAULTS.len())])
+                inject.then(|| FAULTS[rng.index(FAULTS.len())])
             };
             relay(&request, port, fault)
         })
     }
 
-    /// The port of a proxy that sends the first line of each request to `log`, and responds with 403 where `refuses` accepts it.
+    /// Starts a proxy that sends each request line to `log`, and returns its port. It responds with 403 if `refuses`
+    /// returns true for the line.
     #[must_use]
     pub fn logging_proxy(
         &self,
@@ -245,13 +247,13 @@ const FAULTS: [Fault; 5] = [
     Fault::AnswerLost,
 ];
 
-/// Passes one request on, and returns what the client receives.
+/// Forwards one request with an optional fault, and returns what the client receives.
 fn relay(request: &Request, port: u16, fault: Option<Fault>) -> Vec<u8> {
     match fault {
         None => request.forward(port),
         Some(Fault::Status(status)) => http_mock::response(status, ""),
         Some(Fault::RequestCut) => {
-            // Within the body: a server that checks no signature would carry out half a head.
+            // Cut within the body: a server that checks no signatures would execute a request with truncated headers.
             let bytes = request.bytes();
             let sent = match request.body.len() {
                 0 => 0,

@@ -1,4 +1,4 @@
-//! One call of the command line, and what came of it.
+//! Runs a command to completion and captures its output.
 
 use crate::wait;
 use std::{
@@ -8,15 +8,15 @@ use std::{
     time::Duration,
 };
 
-/// A call that takes longer has hung.
+/// A command that runs longer than this is considered hung.
 const PATIENCE: Duration = Duration::from_secs(1800);
 
-/// What a finished call left.
+/// The exit code and output of a finished command.
 #[derive(Debug, Clone)]
 pub struct Output {
-    /// The call, for messages.
+    /// The command line, for failure messages.
     pub call: String,
-    /// Exit code; 128 + number when a signal ended it.
+    /// The exit code, or 128 plus the number of the signal that killed the command.
     pub code: i32,
     /// Standard output.
     pub stdout: Vec<u8>,
@@ -25,22 +25,24 @@ pub struct Output {
 }
 
 impl Output {
-    /// Runs `command` to its end.
+    /// Runs `command` to completion.
     #[must_use]
     pub fn of(command: Command) -> Self {
         Self::of_until(command, &AtomicBool::new(false))
     }
 
-    /// Runs `command` to its end, or kills it once `give_up` is set.
+    /// Runs `command` to completion, or kills it once `give_up` is set.
     #[must_use]
     pub fn of_until(mut command: Command, give_up: &AtomicBool) -> Self {
         use std::os::unix::process::ExitStatusExt;
-        let call = format!("{command:?}");
+        let command_line = format!("{command:?}");
         command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap_or_else(|e| panic!("start {call}: {e}"));
+        let mut child = command
+            .spawn()
+            .unwrap_or_else(|e| panic!("start {command_line}: {e}"));
         let (mut out, mut err) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
         std::thread::scope(|scope| {
             let stdout = scope.spawn(move || {
@@ -60,7 +62,7 @@ impl Output {
                 child.wait().unwrap()
             });
             Self {
-                call,
+                call: command_line,
                 code: status
                     .code()
                     .unwrap_or_else(|| 128 + status.signal().unwrap_or(0)),
@@ -85,7 +87,7 @@ impl Output {
         self
     }
 
-    /// Panics unless it succeeded.
+    /// Panics unless the command succeeded.
     #[must_use]
     pub fn ok(self) -> Self {
         self.expect_code(0)
@@ -109,7 +111,7 @@ impl Output {
         })
     }
 
-    /// The rows of a list: the value itself, or the array that it holds under `items` or any one key.
+    /// The rows of a JSON list: the top-level array, or else the array under `items` or under any other key.
     #[must_use]
     pub fn rows(&self) -> Vec<serde_json::Value> {
         match self.json() {

@@ -1,4 +1,5 @@
-//! A PostgreSQL server of a test's own: PostgreSQL 15 unless told, with a socket in the test's directory and no address.
+//! A private PostgreSQL server for one test. By default it runs PostgreSQL 15 and listens only on a Unix socket in the
+//! test's directory.
 
 use super::{Output, Process, process::dying_as};
 use crate::wait;
@@ -9,11 +10,11 @@ use std::{
     process::Command,
 };
 
-/// Where the programs of the tested version are.
+/// The binary directory of the tested PostgreSQL version.
 const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
-/// Whom servers run as when a test runs as root: they refuse to run as root.
+/// The user that runs servers when the test runs as root, because PostgreSQL refuses to run as root.
 const USER: &str = "postgres";
-/// Names the socket; nothing listens at an address.
+/// The default port. It only determines the socket's name; nothing listens on TCP.
 const PORT: &str = "5432";
 
 /// A server and its data directory.
@@ -22,9 +23,9 @@ pub struct Server {
     process: Option<Process>,
     data: PathBuf,
     socket: PathBuf,
-    /// Where `initdb` and `postgres` are; clients are always those of the tested version.
+    /// The directory of `initdb` and `postgres`. Clients always come from the tested version.
     programs: PathBuf,
-    /// Another process started it, and it must not outlive the test either.
+    /// Whether another process started the server. It must still be stopped when the test ends.
     is_adopted: bool,
     /// The port on 127.0.0.1, if it listens there.
     tcp_port: Option<u16>,
@@ -39,8 +40,8 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// A directory that the server's user can reach and write to, made below the system's temporary directory: paths
-    /// of sockets are short.
+    /// Creates a directory that the server's user can write to. It is directly in the system's temporary directory,
+    /// because socket paths must be short.
     #[must_use]
     pub fn base() -> tempfile::TempDir {
         let dir = tempfile::Builder::new()
@@ -52,25 +53,25 @@ impl Server {
         dir
     }
 
-    /// A directory of the server's user.
+    /// Creates a directory that is owned by the server's user.
     pub fn make_dir(path: &Path) {
         fs::create_dir_all(path).unwrap();
         own(path);
     }
 
-    /// A fresh cluster with data checksums, that trusts everybody who reaches its socket.
+    /// Initialises a cluster with data checksums and `trust` authentication.
     #[must_use]
     pub fn init(base: &Path, name: &str) -> Self {
         Self::init_with(base, name, Path::new(PROGRAMS), &[])
     }
 
-    /// The same with WAL segments of 1 MiB.
+    /// Like `init`, with 1 MiB WAL segments.
     #[must_use]
     pub fn init_small(base: &Path, name: &str) -> Self {
         Self::init_with(base, name, Path::new(PROGRAMS), &["--wal-segsize=1"])
     }
 
-    /// The same with the programs of any version, and more options for `initdb`.
+    /// Like `init`, with the programs of any version and extra options for `initdb`.
     #[must_use]
     pub fn init_with(base: &Path, name: &str, programs: &Path, options: &[&str]) -> Self {
         let mut server = Self::at(&base.join(name), &base.join(format!("{name}.socket")));
@@ -90,7 +91,7 @@ impl Server {
         server
     }
 
-    /// A standby that streams from this server; not started.
+    /// Creates a standby that streams from this server, without starting it.
     #[must_use]
     pub fn standby(&self, base: &Path, name: &str) -> Self {
         let standby = Self::at(&base.join(name), &base.join(format!("{name}.socket")));
@@ -107,7 +108,7 @@ impl Server {
         standby
     }
 
-    /// The cluster in a directory; not started.
+    /// Refers to an existing data directory, without starting a server.
     #[must_use]
     pub fn at(data: &Path, socket: &Path) -> Self {
         Self::make_dir(socket);
@@ -130,14 +131,14 @@ impl Server {
         self.tcp_port.map_or_else(|| PORT.into(), |port| port.to_string())
     }
 
-    /// One that somebody else started, with [`Self::options`].
+    /// Takes ownership of a server that another process starts with [`Self::options`].
     #[must_use]
     pub fn adopt(mut self) -> Self {
         self.is_adopted = true;
         self
     }
 
-    /// What a server must be told to be reached.
+    /// The command-line options that make a server listen on this one's socket.
     #[must_use]
     pub fn options(&self) -> String {
         format!(
@@ -158,7 +159,7 @@ impl Server {
         &self.data
     }
 
-    /// How clients and agents reach it.
+    /// The connection string for clients and agents.
     #[must_use]
     pub fn connection(&self) -> String {
         format!(
@@ -168,7 +169,7 @@ impl Server {
         )
     }
 
-    /// Starts it, without waiting.
+    /// Starts the server without waiting for it.
     pub fn launch(&mut self) {
         let mut command = program_in(&self.programs, "postgres");
         command.arg("-D").arg(&self.data).args([
@@ -183,22 +184,22 @@ impl Server {
         self.process = Some(Process::start("postgres", command, None));
     }
 
-    /// Starts it, and waits until it accepts connections.
+    /// Starts the server and waits until it accepts connections.
     pub fn start(&mut self) {
         self.launch();
         wait::until("the server to accept connections", || {
             let process = self.process();
             if let Some(status) = process.exited() {
-                panic!("the server ended with {status}\n{}", process.tail(40));
+                panic!("the server exited with {status}\n{}", process.tail(40));
             }
             (self.try_query("SELECT 1").code == 0).then_some(())
         });
     }
 
-    /// Starts it where it must not start; panics if it accepts connections, and gives the end of its log.
+    /// Starts a server that is expected to fail, and returns the end of its log. Panics if it accepts connections.
     pub fn fails_to_start(&mut self) -> String {
         self.launch();
-        let log = wait::until("the server to end", || {
+        let log = wait::until("the server to exit", || {
             assert_ne!(self.try_query("SELECT 1").code, 0, "the server started");
             self.process().exited().map(|status| {
                 assert!(!status.success());
@@ -213,14 +214,14 @@ impl Server {
         self.process.as_ref().expect("a started server")
     }
 
-    /// kill -9: what `pg_ctl stop -m immediate` does at its worst.
+    /// Kills the server with SIGKILL, the worst case of `pg_ctl stop -m immediate`.
     pub fn kill(&mut self) {
         if let Some(process) = self.process.take() {
             process.kill();
         }
     }
 
-    /// Ends it in order, once its clients are gone.
+    /// Shuts the server down cleanly, once its clients have disconnected.
     pub fn stop(&mut self) {
         if std::mem::take(&mut self.is_adopted) {
             let _ = Output::of(self.pg_ctl(&["stop", "--mode=fast"])).ok();
@@ -229,27 +230,27 @@ impl Server {
             let status = process.terminate();
             assert!(
                 status.success(),
-                "the server ended with {status}\n{}",
+                "the server exited with {status}\n{}",
                 process.tail(40)
             );
         }
     }
 
-    /// Runs a statement; what it gives, without headers.
+    /// Runs a statement and returns its output without headers.
     #[must_use]
     pub fn query(&self, statement: &str) -> String {
         self.try_query(statement).ok().text().trim().to_owned()
     }
 
-    /// The same for statements that give one number.
+    /// Runs a statement that returns a single number.
     #[must_use]
     pub fn number(&self, statement: &str) -> i64 {
         let text = self.query(statement);
         text.parse()
-            .unwrap_or_else(|e| panic!("{statement}: {text:?} is no number: {e}"))
+            .unwrap_or_else(|e| panic!("{statement}: {text:?} is not a number: {e}"))
     }
 
-    /// Runs statements that give nothing.
+    /// Runs statements and discards their output.
     pub fn execute(&self, statements: &str) {
         let _ = self.try_query(statements).ok();
     }
@@ -292,7 +293,7 @@ impl Server {
         Output::of(command)
     }
 
-    /// A client program that reaches it.
+    /// A command that runs a PostgreSQL client program against this server.
     #[must_use]
     pub fn client(&self, name: &str) -> Command {
         let mut command = program(name);
@@ -306,7 +307,7 @@ impl Server {
     }
 }
 
-/// A program that a server runs: as its user, in its data directory.
+/// A command that runs a program as the server would: as its user, in its data directory.
 #[must_use]
 pub fn as_server(server: &Server, path: &Path) -> Command {
     let mut command = dying_as(is_root().then_some(USER), path);
@@ -314,7 +315,7 @@ pub fn as_server(server: &Server, path: &Path) -> Command {
     command
 }
 
-/// A program of PostgreSQL, run as its user.
+/// A command that runs a PostgreSQL program as the server's user.
 fn program(name: &str) -> Command {
     program_in(Path::new(PROGRAMS), name)
 }

@@ -1,4 +1,4 @@
-//! One child process: its log as it is written, and its end.
+//! A child process whose output is captured as it is written, and which can be killed in a chosen phase.
 
 use crate::wait;
 use std::{
@@ -14,7 +14,7 @@ use std::{
 /// Lines kept per process; older ones are dropped.
 const LINES_KEPT: usize = 20_000;
 
-/// A process that a trap kills, when it is not the one that it watches.
+/// A handle through which a trap kills a process other than the one it watches.
 #[derive(Clone)]
 pub struct Victim(Arc<Mutex<Child>>);
 
@@ -24,16 +24,16 @@ impl fmt::Debug for Victim {
     }
 }
 
-/// Kills a process when the watched one says for the n-th time that it enters a phase.
+/// Kills a process when the watched process logs for the n-th time that it enters a phase.
 #[derive(Debug, Clone)]
 pub struct Trap {
     /// Name of the phase, for example `upload`.
     pub phase: String,
-    /// Which occurrence, from 1.
+    /// The occurrence that triggers the trap, counted from 1.
     pub nth: usize,
-    /// How long after the line the kill comes, so that it hits the phase's middle too.
+    /// Delay between the log line and the kill, so that kills also land in the middle of the phase.
     pub delay: Duration,
-    /// Whom to kill; the watched process itself when absent.
+    /// The process to kill. Defaults to the watched process.
     pub victim: Option<Victim>,
     /// Set by the kill. Clones share it, so of several processes with one trap, only the first is killed.
     pub spent: Arc<OnceLock<()>>,
@@ -56,7 +56,7 @@ impl Trap {
 #[derive(Default)]
 struct State {
     lines: VecDeque<String>,
-    /// Lines that were dropped from the front.
+    /// Number of lines dropped from the front of `lines`.
     dropped: usize,
     trap: Option<Trap>,
     sprung: bool,
@@ -84,13 +84,13 @@ impl fmt::Debug for Process {
     }
 }
 
-/// Wraps a command so that the child dies with the thread that started it, where util-linux offers that:
-/// a test that is itself killed leaves nothing behind.
+/// Builds a command whose child is killed when the thread that started it exits, if util-linux's `setpriv` is
+/// installed. A test that is itself killed then leaves no processes behind.
 pub(super) fn dying_with_parent(program: &std::path::Path) -> Command {
     dying_as(None, program)
 }
 
-/// The same as another user, which only root can.
+/// Like `command_killed_with_parent`, optionally as another user, which requires root.
 pub(super) fn dying_as(user: Option<&str>, program: &std::path::Path) -> Command {
     let setpriv = std::path::Path::new("/usr/bin/setpriv");
     if setpriv.exists() {
@@ -113,7 +113,7 @@ pub(super) fn dying_as(user: Option<&str>, program: &std::path::Path) -> Command
 }
 
 impl Process {
-    /// Starts `command`, with a trap that is armed before its first line.
+    /// Starts `command`. A `trap` is armed before the first line of output is read.
     #[must_use]
     pub fn start(name: &str, mut command: Command, trap: Option<Trap>) -> Self {
         command
@@ -147,56 +147,56 @@ impl Process {
         self.pid
     }
 
-    /// Itself, as the victim of a trap that watches another process.
+    /// A handle that lets a trap on another process kill this one.
     #[must_use]
     pub fn victim(&self) -> Victim {
         Victim(self.child.clone())
     }
 
-    /// Kills it when it next enters `trap.phase`; counts from now.
+    /// Arms a trap. Occurrences of `trap.phase` are counted from now.
     pub fn arm(&self, trap: Trap) {
         let mut state = self.log.state.lock().unwrap();
         state.trap = Some(trap);
         state.sprung = false;
     }
 
-    /// Forgets the trap. Returns whether it had sprung.
+    /// Removes the trap. Returns whether it was triggered.
     pub fn disarm(&self) -> bool {
         let mut state = self.log.state.lock().unwrap();
         state.trap = None;
         state.sprung
     }
 
-    /// Whether the trap killed it.
+    /// Whether the trap was triggered.
     #[must_use]
     pub fn sprung(&self) -> bool {
         self.log.state.lock().unwrap().sprung
     }
 
-    /// kill -9, now. Waits until it is gone.
+    /// Kills the process with SIGKILL and waits until it has exited.
     pub fn kill(&self) {
         let mut child = self.child.lock().unwrap();
-        // An error means that it is gone already.
+        // An error means that the process has already exited.
         let _ = child.kill();
         let _ = child.wait();
     }
 
-    /// SIGTERM, then waits for it to end in its own time; panics when it does not.
+    /// Sends SIGTERM and waits for the process to exit. Panics if it does not.
     pub fn terminate(&self) -> ExitStatus {
         if let Some(pid) = rustix::process::Pid::from_raw(self.pid as i32)
             && self.exited().is_none()
         {
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         }
-        wait::until(&format!("{self:?} to end after SIGTERM"), || self.exited())
+        wait::until(&format!("{self:?} to exit after SIGTERM"), || self.exited())
     }
 
-    /// SIGSTOP: it sleeps until [`Self::resume`].
+    /// Stops the process with SIGSTOP until [`Self::resume`].
     pub fn suspend(&self) {
         self.signal(rustix::process::Signal::STOP);
     }
 
-    /// SIGCONT.
+    /// Resumes the process with SIGCONT.
     pub fn resume(&self) {
         self.signal(rustix::process::Signal::CONT);
     }
@@ -206,28 +206,28 @@ impl Process {
         rustix::process::kill_process(pid, signal).unwrap();
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has exited.
     #[must_use]
     pub fn exited(&self) -> Option<ExitStatus> {
         self.child.lock().unwrap().try_wait().unwrap()
     }
 
-    /// Number of lines so far: a mark for [`Self::wait_for_line`].
+    /// The number of output lines so far, for use as a starting position in [`Self::wait_for_line`].
     #[must_use]
     pub fn mark(&self) -> usize {
         let state = self.log.state.lock().unwrap();
         state.dropped + state.lines.len()
     }
 
-    /// The first line after `mark` that satisfies `wanted`, waiting for it up to `patience`. Ends early when
-    /// the process closed its output.
+    /// Waits up to `timeout` for the first line after `mark` that satisfies `wanted`. Returns early if the process
+    /// closes its output.
     pub fn wait_for_line(
         &self,
         mark: usize,
-        patience: Duration,
+        timeout: Duration,
         wanted: impl Fn(&str) -> bool,
     ) -> Option<String> {
-        let end = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut state = self.log.state.lock().unwrap();
         let mut next = mark;
         loop {
@@ -236,15 +236,15 @@ impl Process {
                 return Some(line.clone());
             }
             next = state.dropped + state.lines.len();
-            let left = end.checked_duration_since(Instant::now())?;
+            let remaining = deadline.checked_duration_since(Instant::now())?;
             if state.closed {
                 return None;
             }
-            state = self.log.changed.wait_timeout(state, left).unwrap().0;
+            state = self.log.changed.wait_timeout(state, remaining).unwrap().0;
         }
     }
 
-    /// Waits until it says that it enters `phase`, after `mark`.
+    /// Waits until the process logs, after `mark`, that it enters `phase`.
     pub fn wait_for_phase(&self, mark: usize, phase: &str) {
         let found = self.wait_for_line(mark, wait::PATIENCE, |line| is_phase(line, phase));
         assert!(
@@ -254,20 +254,20 @@ impl Process {
         );
     }
 
-    /// Whether it said, after `mark`, that it enters `phase`.
+    /// Whether the process has logged, after `mark`, that it enters `phase`.
     #[must_use]
     pub fn announced(&self, mark: usize, phase: &str) -> bool {
         self.wait_for_line(mark, Duration::ZERO, |line| is_phase(line, phase))
             .is_some()
     }
 
-    /// All lines that are still kept.
+    /// All retained output lines.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
         self.log.state.lock().unwrap().lines.iter().cloned().collect()
     }
 
-    /// Its last `count` lines, for a panic's text.
+    /// The last `count` output lines, for a panic message.
     #[must_use]
     pub fn tail(&self, count: usize) -> String {
         let state = self.log.state.lock().unwrap();
@@ -296,7 +296,7 @@ fn read_lines(
     mut from: impl BufRead + Send + 'static,
     log: Arc<Log>,
     child: Arc<Mutex<Child>>,
-    is_log: bool,
+    is_stderr: bool,
 ) -> JoinHandle<()> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
@@ -307,13 +307,14 @@ fn read_lines(
                 Ok(_) => take_line(&String::from_utf8_lossy(&bytes), &log, &child),
             }
         }
-        if is_log {
+        if is_stderr {
             log.state.lock().unwrap().closed = true;
             log.changed.notify_all();
         }
     })
 }
 
+/// Appends a line to the log, and triggers the trap if the line announces its phase.
 fn take_line(line: &str, log: &Log, child: &Mutex<Child>) {
     let line = line.trim_end().to_string();
     let mut state = log.state.lock().unwrap();
@@ -335,7 +336,7 @@ fn take_line(line: &str, log: &Log, child: &Mutex<Child>) {
             wait::pause_for(delay);
         }
         let child = victim.as_ref().map_or(child, |victim| &*victim.0);
-        // An error means that it is gone already; whoever waits for it sees how it ended.
+        // An error means that the process has already exited. Waiters still see its exit status.
         let _ = child.lock().unwrap().kill();
     }
     state.lines.push_back(line);
@@ -347,7 +348,7 @@ fn take_line(line: &str, log: &Log, child: &Mutex<Child>) {
     log.changed.notify_all();
 }
 
-/// Whether a log line, console or JSON, announces that phase (target `holdfast::phase`).
+/// Whether a log line, in console or JSON format, announces `phase` (target `holdfast::phase`).
 #[must_use]
 fn is_phase(line: &str, phase: &str) -> bool {
     if !line.contains("holdfast::phase") {

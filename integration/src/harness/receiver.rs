@@ -1,4 +1,4 @@
-//! An HTTP server that takes every request and keeps its body.
+//! An HTTP server that accepts every request and records its path and body, for testing notifications.
 
 use crate::wait;
 use serde_json::Value;
@@ -9,10 +9,10 @@ use std::{
     thread,
 };
 
-/// Longest body that is read.
+/// Maximum size of a request body.
 const BODY_MAX: usize = 1 << 20;
 
-/// The server; its thread ends with the test's process.
+/// A running server. Its thread runs until the test process exits.
 #[derive(Debug)]
 pub struct Receiver {
     address: String,
@@ -20,63 +20,66 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// A server on a free port of this machine.
+    /// Starts a server on a free loopback port.
     ///
     /// # Panics
-    /// When there is none.
+    /// If no port is free.
     #[must_use]
     pub fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
-        let taken = Arc::new(Mutex::new(Vec::new()));
-        let all = Arc::clone(&taken);
+        let received = Arc::new(Mutex::new(Vec::new()));
+        let shared = Arc::clone(&received);
         thread::spawn(move || {
             for connection in listener.incoming().flatten() {
                 if let Some(request) = take(&connection) {
-                    all.lock().expect("no panic").push(request);
+                    shared.lock().expect("no panic").push(request);
                 }
             }
         });
-        Self { address, taken }
+        Self {
+            address,
+            taken: received,
+        }
     }
 
-    /// Its address for that path.
+    /// The server's URL for `path`.
     #[must_use]
     pub fn url(&self, path: &str) -> String {
         format!("http://{}{path}", self.address)
     }
 
-    /// What was told there of that kind, `new` or `solved`: subject and text.
+    /// The subject and text of each problem that was reported to `path` as `kind`: `new` or `solved`.
     ///
     /// # Panics
-    /// When something else came.
+    /// If a request body is not JSON.
     #[must_use]
     pub fn news(&self, path: &str, kind: &str) -> Vec<(String, String)> {
-        let mut news = Vec::new();
+        let mut reported = Vec::new();
         for (_, body) in self.taken(path) {
             let message: Value = serde_json::from_str(&body).expect("a message");
             let text = |problem: &Value, name: &str| problem[name].as_str().unwrap_or_default().to_owned();
             let problems = message[kind].as_array().into_iter().flatten();
-            news.extend(problems.map(|problem| (text(problem, "subject"), text(problem, "text"))));
+            reported.extend(problems.map(|problem| (text(problem, "subject"), text(problem, "text"))));
         }
-        news
+        reported
     }
 
-    /// Path and body of each request so far whose path begins so.
+    /// The path and body of each request so far whose path starts with `path`.
     ///
     /// # Panics
-    /// When its thread did.
+    /// If the server thread has panicked.
     #[must_use]
     pub fn taken(&self, path: &str) -> Vec<(String, String)> {
         let taken = self.taken.lock().expect("no panic");
         taken
             .iter()
-            .filter(|(at, _)| at.starts_with(path))
+            .filter(|(request_path, _)| request_path.starts_with(path))
             .cloned()
             .collect()
     }
 
-    /// Waits until that many requests came, and returns the last of them.
+    /// Waits until `count` requests have arrived for `path`, and returns the last of them.
     #[must_use]
     pub fn wait(&self, path: &str, count: usize) -> (String, String) {
         wait::until(&format!("request {count} for {path}"), || {
@@ -85,11 +88,12 @@ impl Receiver {
     }
 }
 
+/// Reads one request, responds with 200, and returns its path and body.
 fn take(connection: &TcpStream) -> Option<(String, String)> {
     let mut reader = BufReader::new(connection);
-    let mut first = String::new();
-    reader.read_line(&mut first).ok()?;
-    let path = first.split(' ').nth(1)?.to_owned();
+    let mut request_line = String::new();
+    reader.read_line(&mut request_line).ok()?;
+    let path = request_line.split(' ').nth(1)?.to_owned();
     let mut len = 0;
     loop {
         let mut line = String::new();

@@ -1,4 +1,5 @@
-//! A line between an agent or an admin and the controller: slow, and it breaks when it is told to.
+//! A rate-limited TCP proxy between a client (an agent or `holdfastctl`) and the controller, with injectable network
+//! faults.
 
 use super::free_port;
 use crate::wait;
@@ -13,16 +14,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Bytes that are taken from one side before they go to the other.
+/// Maximum number of bytes forwarded at a time.
 const PIECE: usize = 16 * 1024;
 
-/// What both directions of all connections share.
+/// State shared by both directions of all connections.
 #[derive(Debug, Default)]
 struct Shared {
     target: Mutex<String>,
     open: Mutex<Vec<Connection>>,
     is_stalled: AtomicBool,
-    /// Bytes a second of each direction.
+    /// Bytes per second in each direction.
     rate: AtomicU64,
     sent_up: AtomicU64,
 }
@@ -30,11 +31,11 @@ struct Shared {
 #[derive(Debug)]
 struct Connection {
     ends: [TcpStream; 2],
-    /// It stays open and carries nothing any more, as behind a firewall that lost its table.
+    /// The connection stays open but forwards nothing, as if a firewall had lost its state table.
     is_forgotten: Arc<AtomicBool>,
 }
 
-/// A line; its threads end with the test's process.
+/// A running proxy. Its threads run until the test process exits.
 #[derive(Debug)]
 pub struct Line {
     address: String,
@@ -42,33 +43,33 @@ pub struct Line {
 }
 
 impl Line {
-    /// A line to that address.
+    /// Starts a proxy to `target` that forwards `rate` bytes per second in each direction.
     #[must_use]
     pub fn to(target: &str, rate: u64) -> Self {
         let address = format!("127.0.0.1:{}", free_port());
-        let listener = TcpListener::bind(&address).expect("a port for the line");
+        let listener = TcpListener::bind(&address).expect("a port for the proxy");
         let shared = Arc::new(Shared::default());
         target.clone_into(&mut shared.target.lock().expect("no panic"));
         shared.rate.store(rate, Ordering::Relaxed);
-        let all = Arc::clone(&shared);
+        let state = Arc::clone(&shared);
         thread::spawn(move || {
-            for near in listener.incoming().flatten() {
-                let target = all.target.lock().expect("no panic").clone();
-                if let Ok(far) = TcpStream::connect(target) {
-                    carry(&all, near, far);
+            for client in listener.incoming().flatten() {
+                let target = state.target.lock().expect("no panic").clone();
+                if let Ok(server) = TcpStream::connect(target) {
+                    carry(&state, client, server);
                 }
             }
         });
         Self { address, shared }
     }
 
-    /// Where it begins.
+    /// The address on which the proxy listens.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Bytes that went towards the controller.
+    /// Number of bytes forwarded to the controller.
     #[must_use]
     pub fn sent_up(&self) -> u64 {
         self.shared.sent_up.load(Ordering::Relaxed)
@@ -83,21 +84,21 @@ impl Line {
         }
     }
 
-    /// All connections of this moment carry nothing any more, and nobody is told.
+    /// Stops forwarding on all current connections without closing them.
     pub fn forget(&self) {
         for connection in &*self.shared.open.lock().expect("no panic") {
             connection.is_forgotten.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Nothing goes through for that long.
+    /// Suspends all forwarding for `time`, and blocks meanwhile.
     pub fn stall(&self, time: Duration) {
         self.shared.is_stalled.store(true, Ordering::Relaxed);
         wait::pause_for(time);
         self.shared.is_stalled.store(false, Ordering::Relaxed);
     }
 
-    /// A tenth of the speed for that long.
+    /// Forwards at a tenth of the rate for `time`, and blocks meanwhile.
     pub fn slow(&self, time: Duration) {
         let rate = self.shared.rate.load(Ordering::Relaxed);
         self.shared.rate.store(rate / 10, Ordering::Relaxed);
@@ -106,39 +107,47 @@ impl Line {
     }
 }
 
-fn carry(shared: &Arc<Shared>, near: TcpStream, far: TcpStream) {
-    let is_forgotten = Arc::new(AtomicBool::new(false));
-    for end in [&near, &far] {
+/// Starts one forwarding thread for each direction of a connection.
+fn carry(shared: &Arc<Shared>, client: TcpStream, server: TcpStream) {
+    let is_blackholed = Arc::new(AtomicBool::new(false));
+    for end in [&client, &server] {
         let _ = end.set_nodelay(true);
     }
     let clone = |end: &TcpStream| end.try_clone().expect("a handle");
-    for (from, to, is_up) in [
-        (clone(&near), clone(&far), true),
-        (clone(&far), clone(&near), false),
+    for (from, to, is_upstream) in [
+        (clone(&client), clone(&server), true),
+        (clone(&server), clone(&client), false),
     ] {
-        let (shared, is_forgotten) = (Arc::clone(shared), Arc::clone(&is_forgotten));
-        thread::spawn(move || pump(&shared, &is_forgotten, from, to, is_up));
+        let (shared, is_blackholed) = (Arc::clone(shared), Arc::clone(&is_blackholed));
+        thread::spawn(move || pump(&shared, &is_blackholed, from, to, is_upstream));
     }
     shared.open.lock().expect("no panic").push(Connection {
-        ends: [near, far],
-        is_forgotten,
+        ends: [client, server],
+        is_forgotten: is_blackholed,
     });
 }
 
-fn pump(shared: &Shared, is_forgotten: &AtomicBool, mut from: TcpStream, mut to: TcpStream, is_up: bool) {
-    let mut piece = vec![0; PIECE];
-    while let Ok(len @ 1..) = from.read(&mut piece) {
-        let began = Instant::now();
-        while is_forgotten.load(Ordering::Relaxed) || shared.is_stalled.load(Ordering::Relaxed) {
+/// Copies from `from` to `to` at the configured rate until either side closes.
+fn pump(
+    shared: &Shared,
+    is_blackholed: &AtomicBool,
+    mut from: TcpStream,
+    mut to: TcpStream,
+    is_upstream: bool,
+) {
+    let mut buffer = vec![0; PIECE];
+    while let Ok(len @ 1..) = from.read(&mut buffer) {
+        let started = Instant::now();
+        while is_blackholed.load(Ordering::Relaxed) || shared.is_stalled.load(Ordering::Relaxed) {
             wait::pause();
         }
         let rate = shared.rate.load(Ordering::Relaxed).max(1);
-        let due = Duration::from_secs_f64(len as f64 / rate as f64);
-        wait::pause_for(due.saturating_sub(began.elapsed()));
-        if to.write_all(&piece[..len]).is_err() {
+        let transfer_time = Duration::from_secs_f64(len as f64 / rate as f64);
+        wait::pause_for(transfer_time.saturating_sub(started.elapsed()));
+        if to.write_all(&buffer[..len]).is_err() {
             break;
         }
-        if is_up {
+        if is_upstream {
             shared.sent_up.fetch_add(len as u64, Ordering::Relaxed);
         }
     }

@@ -1,13 +1,14 @@
-//! Money that moves between accounts: whenever it is looked at, all of it is there, and every transfer has left its row.
+//! A PostgreSQL workload that transfers money between accounts. In every consistent state, the total is unchanged and
+//! each transfer has its row.
 
 use super::{Output, Process, Server};
 use crate::wait;
 use std::{fs, path::Path};
 
-/// Accounts, each with [`BALANCE`] at first.
+/// Number of accounts. Each starts with [`BALANCE`].
 const ACCOUNTS: i64 = 1000;
 const BALANCE: i64 = 1000;
-/// What pgbench does.
+/// The pgbench script.
 const TRANSFER: &str = "\\set a random(1, 1000)
 \\set b random(1, 1000)
 \\set n random(1, 100)
@@ -18,7 +19,7 @@ INSERT INTO transfers (a, b, n) VALUES (:a, :b, :n);
 COMMIT;
 ";
 
-/// Makes the tables; that of the transfers with more `options`, such as a tablespace.
+/// Creates the tables. `options`, such as a tablespace, apply to the `transfers` table.
 pub fn make(server: &Server, options: &str) {
     server.execute(&format!(
         "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL);
@@ -28,7 +29,7 @@ pub fn make(server: &Server, options: &str) {
     ));
 }
 
-/// Moves money from now on, until the process is stopped; `script` is where pgbench reads what to do.
+/// Starts transfers that continue until the process is stopped. The pgbench script is written to `script`.
 #[must_use]
 pub fn begin(server: &Server, script: &Path, clients: u32, rate: u32) -> Process {
     fs::write(script, TRANSFER).expect("to write the script");
@@ -41,32 +42,33 @@ pub fn begin(server: &Server, script: &Path, clients: u32, rate: u32) -> Process
         .arg(script);
     let process = Process::start("pgbench", command, None);
     let before = count(server);
-    wait::until("money to move", || (count(server) > before).then_some(()));
+    wait::until("the first transfer", || (count(server) > before).then_some(()));
     process
 }
 
-/// Transfers that are committed.
+/// Number of committed transfers.
 #[must_use]
 pub fn count(server: &Server) -> i64 {
     server.number("SELECT count(*) FROM transfers")
 }
 
-/// Looks at everything that must hold in a copy, and that it takes writes and does not archive where its origin does.
+/// Checks a restored server: its data is consistent, it accepts writes, and it does not archive into its origin's
+/// journal.
 ///
 /// # Panics
-/// When something does not hold.
+/// If a check fails.
 pub fn check(server: &Server) {
     assert_eq!(server.query("SHOW archive_mode"), "off");
     check_data(server);
 }
 
-/// The same for a server that may archive.
+/// Like `check`, for a server that may archive.
 ///
 /// # Panics
-/// When something does not hold.
+/// If a check fails.
 pub fn check_data(server: &Server) {
     let sum = server.number("SELECT sum(balance) FROM accounts");
-    assert_eq!(sum, ACCOUNTS * BALANCE, "money was lost or made");
+    assert_eq!(sum, ACCOUNTS * BALANCE, "the total balance changed");
     assert_eq!(server.number("SELECT count(*) FROM scratch"), 0);
     let mut amcheck = server.client("pg_amcheck");
     amcheck.args(["--all", "--install-missing", "--heapallindexed"]);

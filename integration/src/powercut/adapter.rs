@@ -1,4 +1,4 @@
-//! From FUSE's requests to the model's operations. Nothing is decided here.
+//! Translates FUSE requests into operations on the model. All durability rules are in the model.
 
 use super::model::{Content, Inode, Model};
 use fuser::{
@@ -15,12 +15,12 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-/// The kernel may believe attributes this long: nothing changes behind its back.
+/// How long the kernel may cache attributes. All changes go through the kernel, so they cannot become stale.
 const TTL: Duration = Duration::from_secs(1);
 const BLOCK: u32 = 4096;
-/// Space that `statfs` shows: enough that nobody's reserve is touched.
+/// Number of blocks that `statfs` reports: enough to satisfy any free-space reserve.
 const BLOCKS: u64 = 1 << 24;
-/// `renameat2`: fail when the new name exists. The other flags are refused.
+/// The `renameat2` flag that fails if the new name exists. All other flags are rejected.
 const RENAME_NOREPLACE: u32 = 1;
 const FALLOC_KEEP_SIZE: i32 = 1;
 const FALLOC_PUNCH_HOLE: i32 = 2;
@@ -37,7 +37,7 @@ impl Adapter {
         Self { model }
     }
 
-    /// The model while there is power.
+    /// Locks the model. Fails if the power is cut.
     fn powered(&self) -> Result<MutexGuard<'_, Model>> {
         let model = self.model.lock().map_err(|_| Errno::IO)?;
         model.powered()?;
@@ -53,19 +53,19 @@ impl Adapter {
         mode: u32,
     ) -> Result<FileAttr> {
         let mut model = self.powered()?;
-        let number = model.create(
+        let ino = model.create(
             parent,
             name,
             content,
             mode & 0o7777,
             (request.uid(), request.gid()),
         )?;
-        model.get_mut(number)?.mtime_ns = now_ns();
-        Ok(attr(number, model.get(number)?))
+        model.get_mut(ino)?.mtime_ns = now_ns();
+        Ok(attr(ino, model.get(ino)?))
     }
 
-    fn attr(&self, number: u64) -> Result<FileAttr> {
-        Ok(attr(number, self.powered()?.get(number)?))
+    fn attr(&self, ino: u64) -> Result<FileAttr> {
+        Ok(attr(ino, self.powered()?.get(ino)?))
     }
 
     fn done(result: Result<()>, reply: ReplyEmpty) {
@@ -82,14 +82,14 @@ impl Adapter {
         }
     }
 
-    fn sync(&self, number: u64) -> Result<()> {
-        self.model.lock().map_err(|_| Errno::IO)?.sync(number)
+    fn sync(&self, ino: u64) -> Result<()> {
+        self.model.lock().map_err(|_| Errno::IO)?.sync(ino)
     }
 }
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "files are stamped as the kernel does it"
+    reason = "file times come from the system clock, as in the kernel"
 )]
 fn now_ns() -> u64 {
     SystemTime::now()
@@ -120,7 +120,7 @@ fn kind_of(inode: &Inode) -> FileType {
     }
 }
 
-fn attr(number: u64, inode: &Inode) -> FileAttr {
+fn attr(ino: u64, inode: &Inode) -> FileAttr {
     let size = match &inode.content {
         Content::File { now, .. } => now.len() as u64,
         Content::Dir { .. } => u64::from(BLOCK),
@@ -128,7 +128,7 @@ fn attr(number: u64, inode: &Inode) -> FileAttr {
     };
     let time = UNIX_EPOCH + Duration::from_nanos(inode.mtime_ns);
     FileAttr {
-        ino: number,
+        ino,
         size,
         blocks: size.div_ceil(512),
         atime: time,
@@ -149,14 +149,14 @@ fn attr(number: u64, inode: &Inode) -> FileAttr {
 impl Filesystem for Adapter {
     fn lookup(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEntry) {
         let found = self.powered().and_then(|model| {
-            let number = model.lookup(parent, name)?;
-            Ok(attr(number, model.get(number)?))
+            let ino = model.lookup(parent, name)?;
+            Ok(attr(ino, model.get(ino)?))
         });
         Self::entry(found, reply);
     }
 
-    fn getattr(&mut self, _: &Request<'_>, number: u64, _: Option<u64>, reply: ReplyAttr) {
-        match self.attr(number) {
+    fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
+        match self.attr(ino) {
             Ok(attr) => reply.attr(&TTL, &attr),
             Err(e) => reply.error(e.raw_os_error()),
         }
@@ -165,7 +165,7 @@ impl Filesystem for Adapter {
     fn setattr(
         &mut self,
         _: &Request<'_>,
-        number: u64,
+        ino: u64,
         mode: Option<u32>,
         uid: Option<u32>,
         gid: Option<u32>,
@@ -182,9 +182,9 @@ impl Filesystem for Adapter {
     ) {
         let changed = self.powered().and_then(|mut model| {
             if let Some(size) = size {
-                model.set_len(number, size as usize)?;
+                model.set_len(ino, size as usize)?;
             }
-            let inode = model.get_mut(number)?;
+            let inode = model.get_mut(ino)?;
             inode.mode = mode.unwrap_or(inode.mode);
             inode.uid = uid.unwrap_or(inode.uid);
             inode.gid = gid.unwrap_or(inode.gid);
@@ -197,7 +197,7 @@ impl Filesystem for Adapter {
                 Some(TimeOrNow::Now) => inode.mtime_ns = now_ns(),
                 None => {}
             }
-            Ok(attr(number, inode))
+            Ok(attr(ino, inode))
         });
         match changed {
             Ok(attr) => reply.attr(&TTL, &attr),
@@ -205,26 +205,32 @@ impl Filesystem for Adapter {
         }
     }
 
-    fn readlink(&mut self, _: &Request<'_>, number: u64, reply: ReplyData) {
-        let target = self
-            .powered()
-            .and_then(|model| match &model.get(number)?.content {
-                Content::Link(target) => Ok(target.clone()),
-                _ => Err(Errno::INVAL),
-            });
+    fn readlink(&mut self, _: &Request<'_>, ino: u64, reply: ReplyData) {
+        let target = self.powered().and_then(|model| match &model.get(ino)?.content {
+            Content::Link(target) => Ok(target.clone()),
+            _ => Err(Errno::INVAL),
+        });
         match target {
             Ok(target) => reply.data(target.as_bytes()),
             Err(e) => reply.error(e.raw_os_error()),
         }
     }
 
-    fn mkdir(&mut self, r: &Request<'_>, parent: u64, name: &OsStr, mode: u32, _: u32, reply: ReplyEntry) {
-        Self::entry(self.make(r, parent, name, new_dir(), mode), reply);
+    fn mkdir(
+        &mut self,
+        request: &Request<'_>,
+        parent: u64,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        reply: ReplyEntry,
+    ) {
+        Self::entry(self.make(request, parent, name, new_dir(), mode), reply);
     }
 
     fn mknod(
         &mut self,
-        r: &Request<'_>,
+        request: &Request<'_>,
         parent: u64,
         name: &OsStr,
         mode: u32,
@@ -232,25 +238,32 @@ impl Filesystem for Adapter {
         _: u32,
         reply: ReplyEntry,
     ) {
-        Self::entry(self.make(r, parent, name, new_file(), mode), reply);
+        Self::entry(self.make(request, parent, name, new_file(), mode), reply);
     }
 
-    fn symlink(&mut self, r: &Request<'_>, parent: u64, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &mut self,
+        request: &Request<'_>,
+        parent: u64,
+        name: &OsStr,
+        target: &Path,
+        reply: ReplyEntry,
+    ) {
         let content = Content::Link(target.as_os_str().to_os_string());
-        Self::entry(self.make(r, parent, name, content, 0o777), reply);
+        Self::entry(self.make(request, parent, name, content, 0o777), reply);
     }
 
-    fn link(&mut self, _: &Request<'_>, number: u64, parent: u64, name: &OsStr, reply: ReplyEntry) {
+    fn link(&mut self, _: &Request<'_>, ino: u64, parent: u64, name: &OsStr, reply: ReplyEntry) {
         let linked = self.powered().and_then(|mut model| {
-            model.link(number, parent, name)?;
-            Ok(attr(number, model.get(number)?))
+            model.link(ino, parent, name)?;
+            Ok(attr(ino, model.get(ino)?))
         });
         Self::entry(linked, reply);
     }
 
     fn create(
         &mut self,
-        r: &Request<'_>,
+        request: &Request<'_>,
         parent: u64,
         name: &OsStr,
         mode: u32,
@@ -258,7 +271,7 @@ impl Filesystem for Adapter {
         _: i32,
         reply: ReplyCreate,
     ) {
-        match self.make(r, parent, name, new_file(), mode) {
+        match self.make(request, parent, name, new_file(), mode) {
             Ok(attr) => reply.created(&TTL, &attr, 0, 0, 0),
             Err(e) => reply.error(e.raw_os_error()),
         }
@@ -313,7 +326,7 @@ impl Filesystem for Adapter {
     fn read(
         &mut self,
         _: &Request<'_>,
-        number: u64,
+        ino: u64,
         _: u64,
         offset: i64,
         size: u32,
@@ -323,7 +336,7 @@ impl Filesystem for Adapter {
     ) {
         let read = self.powered().and_then(|model| {
             model
-                .read(number, offset as usize, size as usize)
+                .read(ino, offset as usize, size as usize)
                 .map(<[u8]>::to_vec)
         });
         match read {
@@ -335,7 +348,7 @@ impl Filesystem for Adapter {
     fn write(
         &mut self,
         _: &Request<'_>,
-        number: u64,
+        ino: u64,
         _: u64,
         offset: i64,
         data: &[u8],
@@ -345,8 +358,8 @@ impl Filesystem for Adapter {
         reply: ReplyWrite,
     ) {
         let written = self.powered().and_then(|mut model| {
-            model.write(number, offset as usize, data)?;
-            model.get_mut(number)?.mtime_ns = now_ns();
+            model.write(ino, offset as usize, data)?;
+            model.get_mut(ino)?.mtime_ns = now_ns();
             Ok(())
         });
         match written {
@@ -359,29 +372,29 @@ impl Filesystem for Adapter {
         reply.ok();
     }
 
-    fn fsync(&mut self, _: &Request<'_>, number: u64, _: u64, _: bool, reply: ReplyEmpty) {
-        Self::done(self.sync(number), reply);
+    fn fsync(&mut self, _: &Request<'_>, ino: u64, _: u64, _: bool, reply: ReplyEmpty) {
+        Self::done(self.sync(ino), reply);
     }
 
-    fn fsyncdir(&mut self, _: &Request<'_>, number: u64, _: u64, _: bool, reply: ReplyEmpty) {
-        Self::done(self.sync(number), reply);
+    fn fsyncdir(&mut self, _: &Request<'_>, ino: u64, _: u64, _: bool, reply: ReplyEmpty) {
+        Self::done(self.sync(ino), reply);
     }
 
-    fn readdir(&mut self, _: &Request<'_>, number: u64, _: u64, offset: i64, mut reply: ReplyDirectory) {
+    fn readdir(&mut self, _: &Request<'_>, ino: u64, _: u64, offset: i64, mut reply: ReplyDirectory) {
         let listed = self.powered().and_then(|model| {
             let mut all = vec![
-                (number, FileType::Directory, ".".into()),
-                (number, FileType::Directory, "..".into()),
+                (ino, FileType::Directory, ".".into()),
+                (ino, FileType::Directory, "..".into()),
             ];
-            for (name, child) in model.entries(number)? {
+            for (name, child) in model.entries(ino)? {
                 all.push((child, kind_of(model.get(child)?), name));
             }
             Ok(all)
         });
         match listed {
             Ok(all) => {
-                for (at, (child, kind, name)) in all.into_iter().enumerate().skip(offset as usize) {
-                    if reply.add(child, at as i64 + 1, kind, name) {
+                for (index, (child, kind, name)) in all.into_iter().enumerate().skip(offset as usize) {
+                    if reply.add(child, index as i64 + 1, kind, name) {
                         break;
                     }
                 }
@@ -398,7 +411,7 @@ impl Filesystem for Adapter {
     fn fallocate(
         &mut self,
         _: &Request<'_>,
-        number: u64,
+        ino: u64,
         _: u64,
         offset: i64,
         length: i64,
@@ -406,18 +419,18 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let (offset, length) = (offset as usize, length as usize);
-        let done = self.powered().and_then(|mut model| {
-            let now = model.read(number, 0, usize::MAX / 2)?.len();
+        let result = self.powered().and_then(|mut model| {
+            let current_len = model.read(ino, 0, usize::MAX / 2)?.len();
             if mode & FALLOC_PUNCH_HOLE != 0 {
-                let end = (offset + length).min(now);
+                let end = (offset + length).min(current_len);
                 let zeros = vec![0; end.saturating_sub(offset)];
-                model.write(number, offset, &zeros)
-            } else if mode & FALLOC_KEEP_SIZE == 0 && offset + length > now {
-                model.set_len(number, offset + length)
+                model.write(ino, offset, &zeros)
+            } else if mode & FALLOC_KEEP_SIZE == 0 && offset + length > current_len {
+                model.set_len(ino, offset + length)
             } else {
                 Ok(())
             }
         });
-        Self::done(done, reply);
+        Self::done(result, reply);
     }
 }

@@ -1,4 +1,5 @@
-//! What the file system holds now, and what of it a power cut leaves. Pure: no FUSE, no clock.
+//! An in-memory file system that tracks both its current state and the state that would survive a power cut. Uses
+//! neither FUSE nor a clock.
 
 use crate::seed::Rng;
 use rustix::io::Errno;
@@ -7,42 +8,45 @@ use std::{
     ffi::{OsStr, OsString},
 };
 
-/// Number of the root directory, as FUSE wants it.
+/// The inode number that FUSE requires for the root directory.
 pub(super) const ROOT: u64 = 1;
 /// Unit in which unsynced writes are kept or lost.
 const SECTOR: usize = 4096;
 
-/// What of the unsynced changes survives a cut.
+/// Which unsynced changes survive a power cut.
 #[derive(Debug, Clone, Copy)]
 pub enum Survival {
     /// None of them.
     Nothing,
-    /// Some: of each file's writes any sectors, of each directory's changes the first few. Seeded.
+    /// A random subset, chosen from this seed: any sectors of each file's writes, and a prefix of each directory's
+    /// changes.
     Some(u64),
 }
 
-/// Makes the disk acknowledge syncs of some paths without doing them: a missing sync, planted from outside.
+/// Makes the file system acknowledge syncs of some paths without performing them. This simulates a missing sync in the
+/// program under test.
 #[derive(Debug, Clone)]
 pub struct Lie {
     part: String,
 }
 
 impl Lie {
-    /// About every path that contains `part`.
+    /// Ignores syncs of every path that contains `part`.
     #[must_use]
     pub fn about(part: &str) -> Self {
         Self { part: part.into() }
     }
 }
 
-/// A change of a file's bytes that is not synced yet.
+/// An unsynced change to a file's content.
 #[derive(Debug, Clone)]
 enum Write {
     Bytes(usize, Vec<u8>),
     Length(usize),
 }
 
-/// A change of names that is not synced yet: what each directory's names become. One rename changes two.
+/// An unsynced, atomic change to directory entries. Each element is a directory, a name, and the inode that the name
+/// now refers to, if any. A rename changes two entries.
 #[derive(Debug, Clone)]
 struct Naming {
     changes: Vec<(u64, OsString, Option<u64>)>,
@@ -74,9 +78,9 @@ pub(super) struct Inode {
     pub uid: u32,
     pub gid: u32,
     pub links: u32,
-    /// Nanoseconds since 1970.
+    /// Nanoseconds since the Unix epoch.
     pub mtime_ns: u64,
-    /// The last path it was known under, for messages and lies.
+    /// Its most recent path, for messages and for matching ignored syncs.
     pub path: String,
 }
 
@@ -85,7 +89,7 @@ pub(super) struct Inode {
 pub struct Model {
     inodes: BTreeMap<u64, Inode>,
     next: u64,
-    /// Unsynced changes of names, oldest first.
+    /// Unsynced changes to directory entries, oldest first.
     names: Vec<Naming>,
     boundaries: u64,
     log: Vec<String>,
@@ -130,23 +134,23 @@ impl Model {
         }
     }
 
-    // --- The experiment -----------------------------------------------------
+    // --- Test controls ------------------------------------------------------
 
-    /// Syncs so far.
+    /// Number of syncs so far.
     #[must_use]
     pub fn boundaries(&self) -> u64 {
         self.boundaries
     }
 
-    /// What each sync was about, the first one first.
+    /// The path of each sync so far, oldest first.
     #[must_use]
     pub fn log(&self) -> &[String] {
         &self.log
     }
 
-    /// Cuts the power when sync number `boundary` (from 1) is asked for, before it has any effect.
-    pub fn cut_at(&mut self, boundary: u64) {
-        self.cut_at = Some(boundary);
+    /// Cuts the power when sync number `sync_number` (counted from 1) is requested, before it takes effect.
+    pub fn cut_at(&mut self, sync_number: u64) {
+        self.cut_at = Some(sync_number);
     }
 
     /// Cuts the power now.
@@ -160,12 +164,12 @@ impl Model {
         self.cut
     }
 
-    /// Tells a lie from now on.
-    pub fn lie(&mut self, lie: Lie) {
-        self.lies.push(lie);
+    /// Ignores the matching syncs from now on.
+    pub fn lie(&mut self, ignored: Lie) {
+        self.lies.push(ignored);
     }
 
-    /// The file system as it is found when the power comes back; lies and counts start anew.
+    /// The file system as it is when the power returns. Ignored syncs and counters are reset.
     #[must_use]
     pub fn after(&self, survival: Survival) -> Self {
         let mut inodes = self.inodes.clone();
@@ -193,16 +197,16 @@ impl Model {
                 Content::Link(_) => {}
             }
         }
-        let mut after = Self {
+        let mut recovered = Self {
             inodes,
             next: self.next,
             ..Self::new()
         };
-        after.forget_unreachable();
-        after
+        recovered.forget_unreachable();
+        recovered
     }
 
-    /// Counts links anew and drops what no name leads to.
+    /// Recomputes the link counts and drops unreachable inodes.
     fn forget_unreachable(&mut self) {
         let mut links: BTreeMap<u64, u32> = BTreeMap::from([(ROOT, 1)]);
         let mut pending = vec![ROOT];
@@ -229,7 +233,7 @@ impl Model {
 
     // --- Operations ---------------------------------------------------------
 
-    /// Fails every operation once the power is gone.
+    /// Fails with `EIO` once the power is cut.
     pub(super) fn powered(&self) -> Result<()> {
         if self.cut { Err(Errno::IO) } else { Ok(()) }
     }
@@ -261,7 +265,7 @@ impl Model {
         self.dir(dir)?.get(name).copied().ok_or(Errno::NOENT)
     }
 
-    /// A new file, directory or link under a new name.
+    /// Creates a file, directory or symbolic link under a name that must not exist.
     pub(super) fn create(
         &mut self,
         dir: u64,
@@ -302,7 +306,7 @@ impl Model {
         self.name(vec![(dir, name.to_os_string(), Some(number))])
     }
 
-    /// Removes a name; `directory` says which kind is meant.
+    /// Removes a name: like `rmdir` if `directory` is set, otherwise like `unlink`.
     pub(super) fn remove(&mut self, dir: u64, name: &OsStr, directory: bool) -> Result<()> {
         let number = self.lookup(dir, name)?;
         match (&self.get(number)?.content, directory) {
@@ -337,6 +341,7 @@ impl Model {
         ])
     }
 
+    /// Applies changes to directory entries and records them as unsynced.
     fn name(&mut self, changes: Vec<(u64, OsString, Option<u64>)>) -> Result<()> {
         for (dir, name, target) in &changes {
             let parent = self.get(*dir)?.path.clone();
@@ -381,7 +386,7 @@ impl Model {
         }
     }
 
-    /// fsync or fdatasync of a file, fsync of a directory: one boundary.
+    /// Handles `fsync` or `fdatasync` of a file, or `fsync` of a directory. Each call counts as one sync.
     pub(super) fn sync(&mut self, number: u64) -> Result<()> {
         self.powered()?;
         let path = self.get(number)?.path.clone();
@@ -392,7 +397,7 @@ impl Model {
             self.cut = true;
             return Err(Errno::IO);
         }
-        if self.lies.iter().any(|lie| path.contains(&lie.part)) {
+        if self.lies.iter().any(|ignored| path.contains(&ignored.part)) {
             return Ok(());
         }
         match &mut self.get_mut(number)?.content {
@@ -410,15 +415,15 @@ impl Model {
         Ok(())
     }
 
-    /// Every change that touches this directory becomes durable, whole: a rename between two directories is
-    /// never half of one.
+    /// Makes every change that involves this directory durable as a whole, so a rename between two directories is never
+    /// half applied.
     fn sync_names(&mut self, dir: u64) {
         let (durable, kept) = std::mem::take(&mut self.names)
             .into_iter()
-            .partition(|naming: &Naming| naming.changes.iter().any(|change| change.0 == dir));
+            .partition(|entry_change: &Naming| entry_change.changes.iter().any(|change| change.0 == dir));
         self.names = kept;
-        for naming in durable {
-            make_durable(&mut self.inodes, &naming);
+        for entry_change in durable {
+            make_durable(&mut self.inodes, &entry_change);
         }
     }
 }
@@ -430,8 +435,8 @@ fn apply_name(names: &mut BTreeMap<OsString, u64>, name: &OsStr, target: Option<
     };
 }
 
-fn make_durable(inodes: &mut BTreeMap<u64, Inode>, naming: &Naming) {
-    for (dir, name, target) in &naming.changes {
+fn make_durable(inodes: &mut BTreeMap<u64, Inode>, entry_change: &Naming) {
+    for (dir, name, target) in &entry_change.changes {
         if let Some(Inode {
             content: Content::Dir { durable, .. },
             ..
@@ -454,20 +459,20 @@ fn apply_write(bytes: &mut Vec<u8>, write: &Write) {
     }
 }
 
-/// Of each directory's unsynced changes the first few survive, as a journal keeps their order.
+/// Keeps a random prefix of each directory's unsynced changes, because a file system journal preserves their order.
 fn keep_some_names(inodes: &mut BTreeMap<u64, Inode>, names: &[Naming], rng: &mut Rng) {
-    let mut ended = std::collections::BTreeSet::new();
-    for naming in names {
-        let dirs = naming.changes.iter().map(|change| change.0);
-        if dirs.clone().any(|dir| ended.contains(&dir)) || rng.chance(0.4) {
-            ended.extend(dirs);
+    let mut truncated_dirs = std::collections::BTreeSet::new();
+    for entry_change in names {
+        let dirs = entry_change.changes.iter().map(|change| change.0);
+        if dirs.clone().any(|dir| truncated_dirs.contains(&dir)) || rng.chance(0.4) {
+            truncated_dirs.extend(dirs);
         } else {
-            make_durable(inodes, naming);
+            make_durable(inodes, entry_change);
         }
     }
 }
 
-/// Of a file's unsynced writes any sectors survive, in any combination, as a disk reorders them.
+/// Keeps a random subset of the sectors of a file's unsynced writes, because a disk may reorder them.
 fn keep_some_writes(durable: &mut Vec<u8>, unsynced: &[WriteOp], rng: &mut Rng) {
     for WriteOp(write) in unsynced {
         match write {
@@ -476,7 +481,7 @@ fn keep_some_writes(durable: &mut Vec<u8>, unsynced: &[WriteOp], rng: &mut Rng) 
             Write::Bytes(offset, bytes) => {
                 let mut at = 0;
                 while at < bytes.len() {
-                    // A piece ends where a sector of the disk does.
+                    // Split the write at sector boundaries.
                     let end = (at + SECTOR - (offset + at) % SECTOR).min(bytes.len());
                     if rng.chance(0.5) {
                         apply_write(durable, &Write::Bytes(offset + at, bytes[at..end].to_vec()));

@@ -91,7 +91,7 @@ fn assert_verifies(cluster: &Cluster) {
     assert_nothing_was_repaired(cluster);
 }
 
-/// A repair means that a member counted as in sync while it lacked data.
+/// Asserts that verification repaired nothing. A repair means that a member counted as in sync while it lacked data.
 fn assert_nothing_was_repaired(cluster: &Cluster) {
     let summary = cluster.ctl(["verify", "-o", "json"]).json();
     assert_eq!(summary["healed"], 0, "an in-sync member lacked data: {summary}");

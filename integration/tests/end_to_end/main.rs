@@ -1,4 +1,6 @@
-//! Tests on real processes, a module for each promise. One program for all: each further one would link everything again.
+//! End-to-end tests with real processes, one module per guarantee.
+//!
+//! All modules share one test binary, because each additional binary would link everything again.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,7 +11,7 @@
 #![allow(
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "tests and measurements tell what they saw"
+    reason = "tests and measurements print their results"
 )]
 
 mod controllers;

@@ -1,5 +1,7 @@
-//! The agent's socket is open to all users of its host: whatever they hand over or ask, WAL goes on being archived. Mounts a file
-//! system of its own, and runs clients as another user, which needs root.
+//! The agent's socket is open to all users of its host. These tests check that WAL archiving continues whatever
+//! requests or file descriptors those users send.
+//!
+//! They mount a FUSE file system and run clients as another user, which needs root.
 
 use fuser::{
     BackgroundSession, FileAttr, FileType, Filesystem, MountOption, ReplyAttr, ReplyEmpty, ReplyEntry,
@@ -27,12 +29,12 @@ use std::{
 
 const FILE: u64 = 2;
 
-/// One file, whose last word is never said: who closes it waits.
+/// A FUSE file system with one file. It does not answer `flush`, so closing the file blocks.
 #[derive(Default)]
 struct Silent {
     closing: Arc<AtomicUsize>,
     waiting: Arc<Mutex<Vec<ReplyEmpty>>>,
-    /// From now on it may be closed.
+    /// Once set, new `flush` requests are answered and the file can be closed.
     answers: Arc<AtomicBool>,
 }
 
@@ -61,7 +63,8 @@ fn about(ino: u64) -> FileAttr {
     }
 }
 
-/// Lets everybody go, however the test ends: who waits for this file system cannot even be killed.
+/// Answers all pending `flush` requests on drop, however the test ends. A process that waits for this file system
+/// cannot even be killed.
 struct LetGo {
     waiting: Arc<Mutex<Vec<ReplyEmpty>>>,
     answers: Arc<AtomicBool>,
@@ -111,7 +114,7 @@ impl Filesystem for Silent {
     }
 }
 
-/// Hands the agent a file of that file system, with a request that has no use for it.
+/// Sends the agent a descriptor of `file`, attached to a request that does not need one.
 fn hand_over(socket: &Path, file: &File) -> UnixStream {
     let connection = UnixStream::connect(socket).unwrap();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -129,35 +132,35 @@ fn files_that_cannot_be_closed_do_not_stop_the_archive() {
     let mut archiving = Archiving::start("");
     let dir = archiving.path("silent");
     std::fs::create_dir(&dir).unwrap();
-    let silent = Silent::default();
-    let (closing, answers) = (Arc::clone(&silent.closing), Arc::clone(&silent.answers));
-    let waiting = Arc::clone(&silent.waiting);
+    let blocking_fs = Silent::default();
+    let (closing, answers) = (Arc::clone(&blocking_fs.closing), Arc::clone(&blocking_fs.answers));
+    let waiting = Arc::clone(&blocking_fs.waiting);
     let mounted = Mounted {
-        _session: fuser::spawn_mount2(silent, &dir, &[MountOption::AllowOther]).unwrap(),
+        _session: fuser::spawn_mount2(blocking_fs, &dir, &[MountOption::AllowOther]).unwrap(),
         dir,
     };
     let file = File::open(mounted.dir.join("file")).unwrap();
-    // Gone before the file: closing that wants an answer, too.
-    let let_go = LetGo {
+    // Declared after `file`, so that it is dropped first: closing the file also needs an answer.
+    let unblock_guard = LetGo {
         waiting,
         answers: Arc::clone(&answers),
     };
     let socket = archiving.path("agent.sock");
-    // More than the agent has threads for its connections.
+    // More connections than the agent has threads to serve them.
     let connections: Vec<UnixStream> = (0..4).map(|_| hand_over(&socket, &file)).collect();
-    wait::until("the agent to close them", || {
+    wait::until("the agent to start closing the files", || {
         (closing.load(Ordering::Relaxed) >= 4).then_some(())
     });
-    // Before any process is started, which would close its copy.
+    // Do this before any process is started, because it would block closing its copy of the descriptor.
     answers.store(true, Ordering::Relaxed);
     drop(file);
     archiving.server.execute("CREATE TABLE goes_on (i int)");
     archiving.archive_all();
-    drop((let_go, connections, mounted));
+    drop((unblock_guard, connections, mounted));
     archiving.server.stop();
 }
 
-/// Clients of the agent, which end with the test.
+/// Client processes of the agent, which are killed on drop.
 struct Clients(Vec<Child>);
 
 impl Drop for Clients {
@@ -169,17 +172,17 @@ impl Drop for Clients {
     }
 }
 
-/// Ends of a socket in the file system: who listens there, and each connection.
+/// The number of endpoints of a Unix socket: the listener, plus one per connection.
 fn ends(socket: &Path) -> usize {
-    let all = std::fs::read_to_string("/proc/net/unix").unwrap();
+    let table = std::fs::read_to_string("/proc/net/unix").unwrap();
     let path = socket.to_str().unwrap();
-    all.lines().filter(|line| line.ends_with(path)).count()
+    table.lines().filter(|line| line.ends_with(path)).count()
 }
 
 #[test]
 fn one_users_requests_keep_no_other_user_waiting_and_end_with_their_clients() {
     const NOBODY: u32 = 65534;
-    /// As many as one user's are answered side by side.
+    /// Maximum number of one user's requests that the agent serves concurrently.
     const ANSWERED: usize = 64;
     if !rustix::process::geteuid().is_root() {
         println!("skipped: clients of another user need root");
@@ -222,12 +225,14 @@ fn one_users_requests_keep_no_other_user_waiting_and_end_with_their_clients() {
         command.spawn().unwrap()
     };
     let clients = Clients((0..ANSWERED + 8).map(fetch).collect());
-    wait::until("the agent to be busy with them", || {
+    wait::until("the clients to fill the agent's request slots", || {
         (ends(&socket) > ANSWERED).then_some(())
     });
     archiving.server.execute("CREATE TABLE goes_on (i int)");
     archiving.archive_all();
     drop(clients);
-    wait::until("their requests to end", || (ends(&socket) == 1).then_some(()));
+    wait::until("the clients' requests to end", || {
+        (ends(&socket) == 1).then_some(())
+    });
     archiving.server.stop();
 }

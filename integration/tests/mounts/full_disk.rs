@@ -1,5 +1,5 @@
-//! A disk fills up, at the controller and at the agent: a clear error, nothing acknowledged is lost, and it
-//! goes on when there is space again. Named so: it mounts a tmpfs and needs root or sudo.
+//! Tests full disks on the controller and on the agent: the error is clear, nothing acknowledged is lost, and backups
+//! resume once there is free space. These tests mount a tmpfs and need root or sudo.
 
 use holdfast_integration::{
     harness::{Archiving, Cluster, Options, Output, Receiver, Server, archiving},
@@ -31,24 +31,26 @@ pub fn as_root(program: &str) -> Command {
 }
 
 impl SmallDisk {
-    pub fn new(at: &Path, mib: u32) -> Self {
-        fs::create_dir_all(at).unwrap();
-        let owner = format!(
+    pub fn new(path: &Path, mib: u32) -> Self {
+        fs::create_dir_all(path).unwrap();
+        let mount_options = format!(
             "size={mib}m,mode=700,uid={},gid={}",
             rustix::process::geteuid().as_raw(),
             rustix::process::getegid().as_raw()
         );
         let mut command = as_root("mount");
         command
-            .args(["-t", "tmpfs", "-o", &owner, "holdfast-test"])
-            .arg(at);
+            .args(["-t", "tmpfs", "-o", &mount_options, "holdfast-test"])
+            .arg(path);
         let _ = Output::of(command).ok();
-        Self::mounted(at)
+        Self::mounted(path)
     }
 
-    /// Any file system that was mounted there.
-    pub fn mounted(at: &Path) -> Self {
-        Self { at: at.to_path_buf() }
+    /// Wraps any file system that is already mounted at this path, so that it is unmounted on drop.
+    pub fn mounted(path: &Path) -> Self {
+        Self {
+            at: path.to_path_buf(),
+        }
     }
 
     pub fn resize(&self, mib: u32) {
@@ -76,10 +78,10 @@ pub fn write_incompressible(path: &Path, mib: usize, seed: u64) {
 
 fn assert_says_no_space(output: &Output) {
     assert_ne!(output.code, 0, "a backup into a full disk succeeded");
-    let said = format!("{}{}", output.text(), output.stderr).to_lowercase();
+    let message = format!("{}{}", output.text(), output.stderr).to_lowercase();
     assert!(
-        said.contains("space"),
-        "the error does not speak of space: {said}"
+        message.contains("space"),
+        "the error does not mention space: {message}"
     );
 }
 
@@ -100,11 +102,11 @@ fn the_controllers_disk_fills_up() {
     assert_says_no_space(&scenario.cluster.backup(SOURCE));
     assert!(scenario.adopt().is_empty(), "a failed backup is visible");
     scenario.assert_restores(&first);
-    // The reserve keeps operators able to act.
+    // The reserve keeps operator commands working.
     let _ = scenario.cluster.ctl(["get", "snapshots"]).ok();
     let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
     let _ = scenario.cluster.ctl(["gc", "--dry-run"]).ok();
-    // Still clear, not worse, the second time.
+    // A second attempt fails with the same clear error.
     assert_says_no_space(&scenario.cluster.backup(SOURCE));
 
     disk.resize(256);
@@ -134,28 +136,32 @@ fn people_are_told_once_of_a_full_disk_and_when_there_is_room() {
     cluster.wait_ready();
 
     let mut minutes = 0;
-    // What lasts is told, and all that is told then comes together.
-    let mut pass = |cluster: &Cluster| {
+    // Only a lasting problem raises an alert, and alerts that are due together are sent in one message.
+    let mut advance_clock = |cluster: &Cluster| {
         minutes += 20;
         fs::write(cluster.dir().join("clock"), (minutes * 60).to_string()).unwrap();
         wait::pause_for(Duration::from_secs(4));
     };
     let is_full = |cluster: &Cluster| cluster.ctl(["status"]).ok().text().contains("below the reserve");
     disk.resize(3);
-    wait::until("status to say it", || is_full(&cluster).then_some(()));
+    wait::until("status to report the full disk", || {
+        is_full(&cluster).then_some(())
+    });
     for _ in 0..3 {
-        pass(&cluster);
+        advance_clock(&cluster);
     }
-    let told = receiver.news("/ops", "new");
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].1.contains("below the reserve"), "{told:?}");
+    let alerts = receiver.news("/ops", "new");
+    assert_eq!(alerts.len(), 1, "{alerts:?}");
+    assert!(alerts[0].1.contains("below the reserve"), "{alerts:?}");
     disk.resize(48);
-    wait::until("status to take it back", || (!is_full(&cluster)).then_some(()));
+    wait::until("status to clear the warning", || {
+        (!is_full(&cluster)).then_some(())
+    });
     for _ in 0..3 {
-        pass(&cluster);
+        advance_clock(&cluster);
     }
-    let over = [(told[0].0.clone(), format!("resolved: {}", told[0].1))];
-    assert_eq!(receiver.news("/ops", "solved"), over);
+    let resolved = [(alerts[0].0.clone(), format!("resolved: {}", alerts[0].1))];
+    assert_eq!(receiver.news("/ops", "solved"), resolved);
     assert_eq!(receiver.news("/ops", "new").len(), 1);
 }
 
@@ -169,7 +175,7 @@ fn the_controllers_own_state_has_no_space() {
     };
     let mut scenario = Scenario::start(options, seed::of_run("full_data"), 100);
     let first = scenario.backup();
-    // Something else took all the space.
+    // Another program fills the disk.
     let hog = disk.at.join("hog");
     let mut len = 64 << 20;
     while len > 4096 {
@@ -179,38 +185,39 @@ fn the_controllers_own_state_has_no_space() {
         }
     }
     scenario.change();
-    let mut asking = scenario.cluster.command(&scenario.cluster.binaries().ctl());
-    let mut asking = asking
+    let mut backup = scenario.cluster.command(&scenario.cluster.binaries().ctl());
+    let mut backup = backup
         .args(["backup", "run", SOURCE, "--wait"])
         .stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    // A controller that cannot write its log stops rather than guess; it starts again when there is space.
-    let refused = holdfast_integration::wait::poll(holdfast_integration::wait::PATIENCE, || {
+    // A controller that cannot write its log stops rather than continue in an unknown state. It can start again once
+    // there is free space.
+    let reacted = holdfast_integration::wait::poll(holdfast_integration::wait::PATIENCE, || {
         let stopped = scenario.cluster.controller().exited().is_some();
-        (stopped || asking.try_wait().unwrap().is_some()).then_some(())
+        (stopped || backup.try_wait().unwrap().is_some()).then_some(())
     });
     assert!(
-        refused.is_some(),
+        reacted.is_some(),
         "a controller without space neither works nor stops"
     );
     fs::remove_file(&hog).unwrap();
     scenario.cluster.kill_controller();
     scenario.cluster.start_controller(None);
     scenario.cluster.wait_ready();
-    // Whoever waited for the job rides over the restart, or was told why not.
-    let acknowledged = asking.wait().unwrap().success();
+    // The waiting command either survives the restart or has reported an error.
+    let acknowledged = backup.wait().unwrap().success();
     scenario.cluster.wait_connected(AGENT);
-    // A job that was asked for before may run now: the source must not change under it.
-    holdfast_integration::wait::until("jobs of before to end", || {
+    // A job requested earlier may run now. Wait for it, because the source must not change while it runs.
+    holdfast_integration::wait::until("earlier jobs to finish", || {
         let jobs = scenario.cluster.ctl(["get", "jobs", "-o", "json"]);
-        let is_over = |state: &str| !matches!(state, "queued" | "offered" | "running");
-        let all_over = jobs
+        let is_finished = |state: &str| !matches!(state, "queued" | "offered" | "running");
+        let all_finished = jobs
             .rows()
             .iter()
-            .all(|job| job["state"].as_str().is_some_and(is_over));
-        (jobs.code == 0 && all_over).then_some(())
+            .all(|job| job["state"].as_str().is_some_and(is_finished));
+        (jobs.code == 0 && all_finished).then_some(())
     });
     let new = scenario.adopt();
     assert!(
@@ -222,7 +229,7 @@ fn the_controllers_own_state_has_no_space() {
     let done = holdfast_integration::wait::poll(holdfast_integration::wait::PATIENCE, || {
         (scenario.cluster.backup(SOURCE).code == 0).then_some(())
     });
-    assert!(done.is_some(), "no backup succeeds with space again");
+    assert!(done.is_some(), "no backup succeeded after space was freed");
     scenario.adopt();
     scenario.assert_all_restore();
 }
@@ -247,7 +254,7 @@ fn the_agents_disk_fills_up() {
     }
     write_incompressible(&scenario.root().join("big"), 80, 2);
     scenario.look();
-    // Without room for caches or spool it may still succeed; if it does not, it says why.
+    // Without space for caches or the spool, the backup may still succeed. If it fails, it reports the reason.
     let output = scenario.cluster.backup(SOURCE);
     if output.code == 0 {
         assert_eq!(scenario.adopt().len(), 1);
@@ -262,12 +269,12 @@ fn the_agents_disk_fills_up() {
     scenario.assert_all_restore();
 }
 
-/// Takes all but so much of a file system.
+/// Fills a file system until only `mib` MiB are free.
 fn leave_free(disk: &Path, mib: u64) {
     let hog = disk.join("hog");
     let _ = fs::remove_file(&hog);
-    let about = rustix::fs::statvfs(disk).unwrap();
-    let len = about.f_bavail * about.f_frsize - (mib << 20);
+    let stat = rustix::fs::statvfs(disk).unwrap();
+    let len = stat.f_bavail * stat.f_frsize - (mib << 20);
     fs::write(hog, vec![0; usize::try_from(len).unwrap()]).unwrap();
 }
 
@@ -287,42 +294,42 @@ fn wal_is_taken_when_data_is_refused_until_half_of_the_reserve_is_used() {
     server.execute(&format!("ALTER SYSTEM SET archive_command = '{command}'"));
     server.stop();
     server.start();
-    let segment = || {
+    let write_segment = || {
         server.execute("CREATE TABLE IF NOT EXISTS rows AS SELECT i FROM generate_series(1, 1000) i");
         let name = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
         server.execute("INSERT INTO rows VALUES (1); SELECT pg_switch_wal()");
         name
     };
-    let archived = |name: &str| {
+    let wait_archived = |name: &str| {
         let done = server.data().join(format!("pg_wal/archive_status/{name}.done"));
         wait::until("the segment to be archived", || done.exists().then_some(()));
     };
 
     leave_free(&disk.at, 24);
     assert_says_no_space(&cluster.backup(archiving::SOURCE));
-    archived(&segment());
+    wait_archived(&write_segment());
     assert_says_no_space(&cluster.backup(archiving::SOURCE));
 
     leave_free(&disk.at, 8);
-    let waiting = segment();
+    let waiting = write_segment();
     wait::until("the server to be refused", || {
         let failed = server.query("SELECT coalesce(last_failed_wal, '') FROM pg_stat_archiver");
         (failed == waiting).then_some(())
     });
     fs::remove_file(disk.at.join("hog")).unwrap();
     server.execute("SELECT pg_reload_conf()");
-    archived(&waiting);
+    wait_archived(&waiting);
     let _ = cluster.backup(archiving::SOURCE).ok();
     server.stop();
 }
 
 #[test]
 fn a_full_disk_of_the_wal_is_found_by_check() {
-    let mut world = Archiving::start("archive_timeout = '10min'");
-    let disk = SmallDisk::new(&world.path("wal"), 192);
-    world.server.stop();
-    // As it is told: moved to another file system, and allowed there.
-    let wal = world.server.data().join("pg_wal");
+    let mut fixture = Archiving::start("archive_timeout = '10min'");
+    let disk = SmallDisk::new(&fixture.path("wal"), 192);
+    fixture.server.stop();
+    // Move `pg_wal` to another file system and add it to `allow`, as an operator would be advised to.
+    let wal = fixture.server.data().join("pg_wal");
     let moved = disk.at.join("pg_wal");
     let mut command = as_root("cp");
     command.arg("--archive").arg(&wal).arg(&moved);
@@ -331,19 +338,19 @@ fn a_full_disk_of_the_wal_is_found_by_check() {
     std::os::unix::fs::chown(&disk.at, Some(owner.uid()), Some(owner.gid())).unwrap();
     fs::remove_dir_all(&wal).unwrap();
     std::os::unix::fs::symlink(&moved, &wal).unwrap();
-    world.server.start();
-    let agent = &world.cluster.agent(archiving::AGENT).config;
+    fixture.server.start();
+    let agent = &fixture.cluster.agent(archiving::AGENT).config;
     let text = fs::read_to_string(agent).unwrap();
     let allow = format!("allow = [{:?}, ", moved.to_str().unwrap());
     fs::write(agent, text.replacen("allow = [", &allow, 1)).unwrap();
-    world.cluster.kill_agent(archiving::AGENT);
-    wait::until("the agent's stream to be gone", || {
-        (!world.cluster.is_connected(archiving::AGENT)).then_some(())
+    fixture.cluster.kill_agent(archiving::AGENT);
+    wait::until("the agent to disconnect", || {
+        (!fixture.cluster.is_connected(archiving::AGENT)).then_some(())
     });
-    world.cluster.start_agent(archiving::AGENT, None);
-    world.cluster.wait_connected(archiving::AGENT);
+    fixture.cluster.start_agent(archiving::AGENT, None);
+    fixture.cluster.wait_connected(archiving::AGENT);
 
-    let check = || world.cluster.ctl(["check", archiving::SOURCE, "-o", "json"]);
+    let check = || fixture.cluster.ctl(["check", archiving::SOURCE, "-o", "json"]);
     let _ = check().ok();
     leave_free(&disk.at, 10);
     let found = check().expect_code(4).json()["findings"].clone();
@@ -353,33 +360,36 @@ fn a_full_disk_of_the_wal_is_found_by_check() {
     assert!(fix.starts_with("free space there"), "{fix}");
     fs::remove_file(disk.at.join("hog")).unwrap();
     let _ = check().ok();
-    world.server.stop();
+    fixture.server.stop();
 }
 
 #[test]
 fn a_cluster_for_which_there_is_no_room_is_not_begun() {
-    let mut world = Archiving::start("");
-    world.archive_all();
-    let _ = world.cluster.backup(archiving::SOURCE).ok();
-    // Less than the files alone take.
-    let disk = SmallDisk::new(&world.path("small"), 32);
+    let mut fixture = Archiving::start("");
+    fixture.archive_all();
+    let _ = fixture.cluster.backup(archiving::SOURCE).ok();
+    // The disk is smaller than the data files alone.
+    let disk = SmallDisk::new(&fixture.path("small"), 32);
     let to = disk.at.join("pg");
-    let restore = |more: &[&str]| {
+    let restore = |extra_args: &[&str]| {
         let to = to.to_str().unwrap();
         let fixed = ["restore", archiving::SOURCE, "--latest", "--to", to];
-        world.cluster.ctl(fixed.iter().chain(more))
+        fixture.cluster.ctl(fixed.iter().chain(extra_args))
     };
     let refused = restore(&[]).expect_code(1);
-    let said = &refused.stderr;
-    assert!(said.contains("MiB are needed in"), "{said}");
-    assert!(said.contains("--tablespace"), "it says what to do: {said}");
-    assert!(!to.exists(), "nothing was written");
-    // Whoever knows better finds out later, and can go on when there is room.
+    let message = &refused.stderr;
+    assert!(message.contains("MiB are needed in"), "{message}");
+    assert!(
+        message.contains("--tablespace"),
+        "the error suggests no fix: {message}"
+    );
+    assert!(!to.exists(), "the refused restore created its target");
+    // With `--no-space-check`, the restore fails later, and can be resumed once there is space.
     assert_ne!(restore(&["--no-space-check"]).code, 0);
     disk.resize(512);
     let _ = restore(&["--in-place"]).ok();
     assert!(to.join("global/pg_control").exists());
-    world.server.stop();
+    fixture.server.stop();
 }
 
 #[test]

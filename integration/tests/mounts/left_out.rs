@@ -1,5 +1,8 @@
-//! Disks come and go: what is mounted below a root is left out, named, and left alone by restores; a root whose own disk is not
-//! mounted is told, and does not become the latest. Mounts a tmpfs and needs root or sudo.
+//! Tests disks that are mounted and unmounted. A file system mounted below a root is excluded, reported, and left
+//! untouched by restores. If a root's own disk is not mounted, that is reported, and the snapshot is not selected as
+//! the latest.
+//!
+//! This test mounts a tmpfs and needs root or sudo.
 
 use crate::full_disk::SmallDisk;
 use holdfast_integration::harness::Cluster;
@@ -24,7 +27,7 @@ fn disks_that_are_not_mounted_cost_nothing_else() {
         .rows();
     let left_out = snapshot[0]["left_out"][0]["path"].as_str().unwrap();
     assert_eq!(left_out, desk.join("stick").to_str().unwrap());
-    // Neither what is on the disk nor what is under it goes.
+    // `--delete` removes neither the files on the mounted disk nor those in its mount point.
     let restore = ["restore", "web1/desk", "--to", "/", "--in-place", "--delete"];
     fs::remove_file(desk.join("list")).unwrap();
     let _ = cluster.ctl(restore).ok();
@@ -34,14 +37,14 @@ fn disks_that_are_not_mounted_cost_nothing_else() {
     let _ = cluster.ctl(restore).ok();
     assert!(desk.join("stick/under").exists());
 
-    // Where disks are crossed, one that is away is missed.
+    // With `cross_mounts`, a disk that is no longer mounted is reported as missing.
     let stick = SmallDisk::new(&desk.join("stick"), 4);
     (0..3).for_each(|n| fs::write(desk.join(format!("stick/{n}")), "film").unwrap());
-    let crossed = format!(
+    let cross_mounts_source = format!(
         "kind: Source\nname: web1/all\nfiles: {{roots: [{:?}], cross_mounts: true}}\n",
         desk.to_str().unwrap()
     );
-    cluster.apply(&crossed);
+    cluster.apply(&cross_mounts_source);
     let _ = cluster.backup("web1/all").ok();
     drop(stick);
     fs::remove_file(desk.join("stick/under")).unwrap();
@@ -67,7 +70,7 @@ fn disks_that_are_not_mounted_cost_nothing_else() {
     drop(disk);
     let run = cluster.backup("web1/music").expect_code(3);
     assert!(run.stderr.contains("had 20 files"), "{}", run.stderr);
-    // The night after, it is no news for the agent.
+    // The agent does not report the loss again in the next backup.
     let run = cluster.backup("web1/music").ok();
     assert!(
         run.stderr.contains("0 files compared with 20 in this one"),

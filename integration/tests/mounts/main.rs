@@ -1,4 +1,4 @@
-//! Tests on real processes that mount file systems of their own: they need root or FUSE.
+//! End-to-end tests that mount their own file systems, and therefore need root or FUSE.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,7 +9,7 @@
 #![allow(
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "tests and measurements tell what they saw"
+    reason = "tests and measurements print their results"
 )]
 
 mod agent_socket;

@@ -1,5 +1,7 @@
-//! Invariant 4: no acknowledgement before data is on disk. All state of controller and agent lies on a file
-//! system that loses power at a chosen sync; whatever was acknowledged before is there afterwards.
+//! Invariant 4: data is durable before it is acknowledged.
+//!
+//! All controller and agent state is on a simulated file system that loses power at a chosen sync. Everything
+//! acknowledged before the cut must exist afterwards.
 
 use holdfast_integration::{
     harness::{Options, Output},
@@ -19,7 +21,7 @@ use std::{
 
 const FILES: usize = 60;
 
-/// A scenario on a file system that can be cut, with the state that every experiment starts from.
+/// A scenario on a file system with simulated power cuts, and the disk state that every experiment starts from.
 struct Bench {
     // Dropped in this order: processes, mount, directory.
     scenario: Scenario,
@@ -67,7 +69,7 @@ impl Bench {
         self.power.as_ref().expect("mounted")
     }
 
-    /// Kills everything, and mounts `model` in place of what was there.
+    /// Kills all processes and mounts `model` in place of the current file system.
     fn replace(&mut self, model: Model) {
         self.scenario.cluster.kill_agent(AGENT);
         self.scenario.cluster.kill_controller();
@@ -80,15 +82,17 @@ impl Bench {
         self.scenario.cluster.start_agent(AGENT, None);
     }
 
-    /// One backup from the common start, cut at sync number `boundary` if there is one, on a disk that forgets syncs of
-    /// paths that contain one of `lies`. Returns what the operator was told, if anything before the cut.
-    fn run(&mut self, boundary: Option<u64>, lies: &[&str]) -> Option<Output> {
+    /// Runs one backup from the common initial state, and cuts the power at sync number `boundary`, if given.
+    ///
+    /// The disk acknowledges but ignores syncs of paths that contain one of `ignored_syncs`. Returns the command's
+    /// output, if the command finished before the cut.
+    fn run(&mut self, boundary: Option<u64>, ignored_syncs: &[&str]) -> Option<Output> {
         self.replace(self.start.clone());
         self.power().with(|model| {
             if let Some(boundary) = boundary {
                 model.cut_at(boundary);
             }
-            lies.iter().for_each(|lie| model.lie(Lie::about(lie)));
+            ignored_syncs.iter().for_each(|path| model.lie(Lie::about(path)));
         });
         self.switch_on();
         let ready = wait::poll(wait::PATIENCE, || {
@@ -114,26 +118,27 @@ impl Bench {
             let off = Arc::clone(&off);
             move || sender.send(Output::of_until(command, &off))
         });
-        let told = wait::poll(wait::PATIENCE, || {
+        let backup_output = wait::poll(wait::PATIENCE, || {
             if let Ok(output) = receiver.try_recv() {
                 return Some(Some(output));
             }
             self.power().with(|model| model.is_cut()).then_some(None)
         })
         .expect("the backup to end, or the cut");
-        // The machine is off: nothing that runs on it goes on.
+        // The power is off, so all processes on the machine stop.
         self.power().with(Model::cut_now);
         self.scenario.cluster.kill_agent(AGENT);
         self.scenario.cluster.kill_controller();
-        // The command line would wait minutes for a controller that comes back: its machine is off too.
+        // Stop `holdfastctl` too, which would otherwise wait minutes for the controller to return.
         off.store(true, Ordering::Relaxed);
         let _ = running.join();
-        // An answer that arrived between the cut and our look at it counts as given.
-        told.or_else(|| receiver.try_recv().ok().filter(|output| output.code == 0))
+        // A success that arrived between the cut and this check counts as acknowledged.
+        backup_output.or_else(|| receiver.try_recv().ok().filter(|output| output.code == 0))
     }
 
-    /// Power comes back: what was visible before the cut, or acknowledged by it, must be there and restore.
-    fn check(&mut self, told: Option<&Output>, survival: Survival) -> Result<(), String> {
+    /// Restores the power, and checks that every snapshot that was visible or acknowledged before the cut exists and
+    /// restores.
+    fn check(&mut self, backup_output: Option<&Output>, survival: Survival) -> Result<(), String> {
         let after = self.power().with(|model| model.after(survival));
         self.replace(after);
         self.switch_on();
@@ -153,12 +158,12 @@ impl Bench {
                 return Err(format!("snapshot {id} is lost"));
             }
         }
-        let noted = self.scenario.noted();
-        let acknowledged = told.is_some_and(|output| output.code == 0);
-        if acknowledged && visible.len() == noted.len() {
+        let known = self.scenario.noted();
+        let acknowledged = backup_output.is_some_and(|output| output.code == 0);
+        if acknowledged && visible.len() == known.len() {
             return Err("a backup was acknowledged, and its snapshot is lost".into());
         }
-        // What the log lost comes back from the store without what its agent said of it.
+        // A snapshot that the log has lost is reimported from the store, but without the agent's statistics.
         let rows = self
             .scenario
             .cluster
@@ -175,29 +180,29 @@ impl Bench {
             }
             new
         }));
-        // What this experiment made is not there in the next one.
-        let made: Vec<String> = self
+        // This experiment's snapshots do not exist in the next one.
+        let created: Vec<String> = self
             .scenario
             .noted()
             .into_iter()
-            .filter(|id| !noted.contains(id))
+            .filter(|id| !known.contains(id))
             .collect();
-        made.iter().for_each(|id| self.scenario.forget(id));
+        created.iter().for_each(|id| self.scenario.forget(id));
         restored.map_err(|_| "a visible snapshot does not restore".to_string())?;
         let verified = self.scenario.cluster.ctl(["verify", "--read-data"]);
-        // What a cut left unregistered is left over, not lost; `gc` takes it away.
+        // Objects that the cut left unregistered are orphans, not lost data. `gc` removes them.
         let text = format!("{}\n{}", verified.text(), verified.stderr);
         let found: Vec<_> = text.lines().filter(|line| line.starts_with("FOUND")).collect();
-        let is_whole =
+        let only_orphans =
             !found.is_empty() && found.iter().all(|line| line.contains("it is not in the catalog"));
-        if verified.code != 0 && !is_whole {
+        if verified.code != 0 && !only_orphans {
             return Err(format!(
                 "verify finds damage: {}{}",
                 verified.text(),
                 verified.stderr
             ));
         }
-        // And the system still works.
+        // New backups still succeed.
         self.scenario.cluster.wait_connected(AGENT);
         let next = wait::poll(wait::PATIENCE, || {
             (self.scenario.cluster.backup(SOURCE).code == 0).then_some(())
@@ -206,7 +211,7 @@ impl Bench {
     }
 }
 
-/// Makes all that is there durable, as a machine that is shut down properly does.
+/// Makes everything below `dir` durable, as a clean shutdown does.
 fn sync_everything(dir: &Path) {
     fs::File::open(dir).unwrap().sync_all().unwrap();
     for entry in fs::read_dir(dir).unwrap() {
@@ -223,23 +228,27 @@ fn sync_everything(dir: &Path) {
 fn a_cut_at_any_sync_loses_nothing_acknowledged() {
     let seed = seed::of_run("power_cut");
     let mut rng = Rng::new(seed);
-    let mut bench = Bench::new(seed);
-    let told = bench.run(None, &[]).expect("a whole run");
-    assert_eq!(told.code, 0, "the run without a cut: {}", told.stderr);
-    let log = bench.power().with(|model| model.log().to_vec());
+    let mut fixture = Bench::new(seed);
+    let backup_output = fixture.run(None, &[]).expect("a complete run");
+    assert_eq!(
+        backup_output.code, 0,
+        "the run without a cut: {}",
+        backup_output.stderr
+    );
+    let log = fixture.power().with(|model| model.log().to_vec());
     let total = log.len() as u64;
     eprintln!("power_cut: one run has {total} syncs");
     assert!(total > 10, "a backup with {total} syncs cannot be durable");
     let mut boundaries: Vec<u64> = (1..=total + 1).collect();
     if !seed::long() {
-        // The last one is after everything was acknowledged; the others are drawn.
+        // The last boundary is after everything was acknowledged. The others are random.
         boundaries = (0..10).map(|_| 1 + rng.below(total)).chain([total + 1]).collect();
     }
     let mut problems = Vec::new();
     for boundary in &boundaries {
         for survival in [Survival::Nothing, Survival::Some(rng.bits())] {
-            let told = bench.run(Some(*boundary), &[]);
-            if let Err(problem) = bench.check(told.as_ref(), survival) {
+            let backup_output = fixture.run(Some(*boundary), &[]);
+            if let Err(problem) = fixture.check(backup_output.as_ref(), survival) {
                 let sync = log.get(*boundary as usize - 1).map_or("the end", String::as_str);
                 problems.push(format!(
                     "cut at {boundary} of {total} ({sync}), {survival:?}: {problem}"
@@ -259,27 +268,27 @@ fn a_cut_at_any_sync_loses_nothing_acknowledged() {
     );
 }
 
-/// The test above can fail: with one kind of sync missing, it does. The disk acknowledges those syncs and
-/// forgets them, which is what a missing call looks like from below.
+/// Shows that the test above can fail: it must detect each kind of missing sync. The disk acknowledges those syncs but
+/// ignores them, which is equivalent to a missing call.
 #[test]
 fn a_planted_missing_sync_is_caught() {
     let seed = seed::of_run("planted");
-    let mut bench = Bench::new(seed);
-    // What the log holds, the catalog may have written down as well by then, in its own time.
-    for lies in [
+    let mut fixture = Bench::new(seed);
+    // The catalog may have persisted the log's entries in the background, so ignore the syncs of both.
+    for ignored_syncs in [
         &["/data/raft", "/data/catalog"][..],
         &["/store/packs"],
         &["/store/roots"],
     ] {
-        let told = bench.run(None, lies).expect("a whole run");
-        assert_eq!(told.code, 0, "{}", told.stderr);
-        let found = bench.check(Some(&told), Survival::Nothing);
+        let backup_output = fixture.run(None, ignored_syncs).expect("a complete run");
+        assert_eq!(backup_output.code, 0, "{}", backup_output.stderr);
+        let found = fixture.check(Some(&backup_output), Survival::Nothing);
         assert!(
             found.is_err(),
-            "syncs of {lies:?} were missing, and nothing was noticed"
+            "syncs of {ignored_syncs:?} were missing, and the check did not notice"
         );
         eprintln!(
-            "without syncs of {lies:?}: {}",
+            "without syncs of {ignored_syncs:?}: {}",
             found.unwrap_err().lines().next().unwrap_or_default()
         );
     }

@@ -1,9 +1,10 @@
-//! Controller and agent as the services that are shipped, under a real systemd: it needs root, and a kernel that lets one be booted.
+//! Runs the controller and the agent with the shipped unit files under a real systemd. This needs root, and a kernel
+//! that allows booting a systemd instance.
 
 use holdfast_integration::harness::{Binaries, Output};
 use std::process::Command;
 
-/// What the script ends with where no systemd can be booted.
+/// The script's exit status if systemd cannot be booted.
 const SKIPPED: i32 = 77;
 
 #[test]
@@ -11,10 +12,10 @@ fn shipped_units_back_up_and_restore() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/units.sh");
     let mut command = Command::new(script);
     command.arg(Binaries::find().dir());
-    let ended = Output::of(command);
-    if ended.code == SKIPPED {
-        print!("{}", String::from_utf8_lossy(&ended.stdout));
+    let output = Output::of(command);
+    if output.code == SKIPPED {
+        print!("{}", String::from_utf8_lossy(&output.stdout));
         return;
     }
-    let _ = ended.ok();
+    let _ = output.ok();
 }

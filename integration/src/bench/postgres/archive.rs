@@ -1,17 +1,17 @@
-//! WAL that has piled up while nothing was archived: until the server is told of the last segment that it is.
+//! Measures how long a backlog of WAL takes to archive, until the server sees its last segment acknowledged.
 
 use super::{Bench, ROW, Round, Tool, archiving, measure, residents};
 use crate::{bench::pgbackrest::PgBackRest, wait};
 use anyhow::Context as _;
 use std::{fs, io::Write as _, path::PathBuf, process::Command};
 
-/// Ways of archiving beside those that bear their tools' names.
+/// Names of the archiving modes that are measured in addition to each tool's default.
 pub(super) const MORE: [&str; 2] = [SPOOL, ASYNC];
-/// Durable in a local spool, which goes to the controllers by itself.
+/// Segments are made durable in a local spool, which is uploaded to the controllers in the background.
 const SPOOL: &str = "holdfast spool";
-/// Pushed by a process in the background that takes along what is ready.
+/// A background process pushes all segments that are ready.
 const ASYNC: &str = "pgbackrest async";
-/// Larger than all that piles up.
+/// Larger than the whole backlog.
 const SPOOL_SIZE: &str = "4GiB";
 
 impl Bench {
@@ -26,9 +26,9 @@ impl Bench {
             Tool::PgBackRest => {
                 let push = self.theirs.line("archive-push %p");
                 self.archive_by(tool, tool.name(), &push, round)?;
-                let ahead =
+                let asynchronous =
                     PgBackRest::configure(&self.base, &self.server, "pgbackrest-async", "archive-async=y\n")?;
-                self.archive_by(tool, ASYNC, &ahead.line("archive-push %p"), round)?;
+                self.archive_by(tool, ASYNC, &asynchronous.line("archive-push %p"), round)?;
             }
             Tool::BaseBackup | Tool::Zstd => {}
         }
@@ -46,13 +46,13 @@ impl Bench {
         rustix::fs::sync();
         let before = self.stored(tool, round);
         self.set_archive(command);
-        let mut waiting = Command::new("bash");
-        waiting.args([
+        let mut wait_command = Command::new("bash");
+        wait_command.args([
             "-c",
             "while compgen -G \"$0/*.ready\" >/dev/null; do sleep 0.02; done",
         ]);
-        waiting.arg(self.status_dir());
-        let cost = measure::run(name, waiting, &residents(tool, &round.cluster, true))?;
+        wait_command.arg(self.status_dir());
+        let cost = measure::run(name, wait_command, &residents(tool, &round.cluster, true))?;
         if name == SPOOL {
             wait::until("the spool to be drained", || {
                 spooled(round).is_ok_and(|count| count == 0).then_some(())
@@ -69,20 +69,20 @@ impl Bench {
     }
 
     fn pile_up(&self) -> anyhow::Result<()> {
-        let waiting = || -> anyhow::Result<usize> {
+        let ready_count = || -> anyhow::Result<usize> {
             let names = fs::read_dir(self.status_dir())?;
             let ready = names
                 .flatten()
                 .filter(|entry| entry.file_name().to_string_lossy().ends_with(".ready"));
             Ok(ready.count())
         };
-        // What waited before goes nowhere, so that each tool gets as much.
+        // Discard any earlier backlog, so that every tool gets the same amount.
         self.set_archive("/bin/true");
         wait::until("the archive to be empty", || {
-            waiting().is_ok_and(|count| count == 0).then_some(())
+            ready_count().is_ok_and(|count| count == 0).then_some(())
         });
         self.set_archive("");
-        while waiting()? < self.segments {
+        while ready_count()? < self.segments {
             self.server.execute("CREATE TABLE load (LIKE orders)");
             self.server.execute(&format!(
                 "INSERT INTO load SELECT {ROW} FROM generate_series(1, 200000) i"
@@ -99,11 +99,11 @@ impl Bench {
     }
 }
 
-/// The same agent again, which spools from now on.
+/// Restarts the agent with a spool.
 fn with_spool(round: &mut Round) -> anyhow::Result<()> {
     let config = round.cluster.agent(archiving::AGENT).config.clone();
     round.cluster.kill_agent(archiving::AGENT);
-    // The cluster's section is the last one.
+    // The PostgreSQL cluster's section is the last one in the file.
     writeln!(
         fs::File::options().append(true).open(config)?,
         "spool = \"{SPOOL_SIZE}\""
@@ -113,10 +113,10 @@ fn with_spool(round: &mut Round) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Files of WAL that wait for the controllers.
+/// Number of WAL files in the spool that are not uploaded yet.
 fn spooled(round: &Round) -> anyhow::Result<usize> {
     let dir = round.cluster.agent(archiving::AGENT).state_dir.join("spool/main");
-    let names = fs::read_dir(dir).context("look into the spool")?.flatten();
+    let names = fs::read_dir(dir).context("list the spool")?.flatten();
     Ok(names
         .filter(|entry| entry.file_name().to_string_lossy().starts_with("0000"))
         .count())

@@ -1,4 +1,4 @@
-//! Restores: into memory, to disk, and in place over small damage.
+//! Measures PostgreSQL restores: to memory, to disk, and in place over minor damage.
 
 use super::{Bench, Round, Tool, archiving, measure, residents};
 use crate::harness::{Server, as_server};
@@ -11,10 +11,10 @@ use std::{
     process::Command,
 };
 
-/// Places in the largest files that are overwritten before a restore in place.
+/// Number of pages in the largest files that are overwritten before an in-place restore.
 const DAMAGES: u64 = 50;
 
-/// Where to.
+/// The destination of a restore.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum To {
     Memory,
@@ -23,7 +23,7 @@ enum To {
 }
 
 impl To {
-    /// In this order, the last one over what the one before left.
+    /// The order matters: the last restore runs over the result of the one before.
     const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Damaged];
 
     const fn step(self) -> &'static str {
@@ -45,7 +45,7 @@ impl Bench {
                 To::Memory | To::Disk => Server::make_dir(dir),
             }
             rustix::fs::sync();
-            // Last: what is not used at once may be given back to the host again.
+            // Warm the memory last: pages that are not used at once may be returned to the host.
             self.place.warm(self.report.sources["postgres"])?;
             let Some(command) = self.restore(tool, round, to, dir) else {
                 break;
@@ -63,13 +63,13 @@ impl Bench {
         Ok(())
     }
 
-    /// `None` if the tool has no such step.
+    /// The command that restores into `dir`, or `None` if the tool does not support this destination.
     fn restore(&self, tool: Tool, round: &Round, to: To, dir: &Path) -> Option<Command> {
         match tool {
             Tool::Holdfast => {
                 let mut command = round.cluster.command(&round.cluster.binaries().ctl());
-                let what = format!("{}@latest", archiving::SOURCE);
-                command.args(["restore", &what, "--to"]).arg(dir);
+                let snapshot = format!("{}@latest", archiving::SOURCE);
+                command.args(["restore", &snapshot, "--to"]).arg(dir);
                 if to == To::Damaged {
                     command.arg("--in-place");
                 }
@@ -85,7 +85,8 @@ impl Bench {
                 Some(self.theirs.command(&self.server, &[&path, delta, "restore"]))
             }
             Tool::BaseBackup | Tool::Zstd if to == To::Damaged => None,
-            // Both others sync what they restored before they say that it is there; tar does not.
+            // Holdfast and pgBackRest sync the restored files before they exit. `tar` does not, so `unpack` adds a
+            // sync.
             Tool::BaseBackup => {
                 let archive = self.repository(tool).join("backup/base.tar.zst");
                 Some(self.unpack(&archive, dir))
@@ -101,7 +102,7 @@ impl Bench {
         command
     }
 
-    /// A fast restore of half the rows would be none.
+    /// Checks that Holdfast's first restore contains all rows. The time of an incomplete restore would be meaningless.
     fn check(&self, tool: Tool, round: &Round, dir: &Path) -> anyhow::Result<()> {
         if tool != Tool::Holdfast || round.number > 0 {
             return Ok(());
@@ -112,7 +113,7 @@ impl Bench {
         let found = restored.number("SELECT count(*) FROM orders");
         restored.stop();
         if found != i64::try_from(self.rows)? {
-            bail!("{found} rows of {} came back", self.rows);
+            bail!("{found} of {} rows were restored", self.rows);
         }
         Ok(())
     }
@@ -125,11 +126,11 @@ fn damage(dir: &Path) -> anyhow::Result<()> {
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
-            let about = entry.metadata()?;
-            if about.is_dir() {
+            let metadata = entry.metadata()?;
+            if metadata.is_dir() {
                 pending.push(entry.path());
-            } else if about.len() > 64 << 20 {
-                files.push((entry.path(), about.len()));
+            } else if metadata.len() > 64 << 20 {
+                files.push((entry.path(), metadata.len()));
             }
         }
     }
@@ -137,9 +138,9 @@ fn damage(dir: &Path) -> anyhow::Result<()> {
     File::open("/dev/urandom")?.read_exact(&mut noise)?;
     for (path, len) in &files {
         let file = File::options().write(true).open(path)?;
-        let each = DAMAGES.div_ceil(files.len() as u64);
-        for at in 0..each {
-            file.write_all_at(&noise, (len / each * at) / 8192 * 8192)?;
+        let pages_per_file = DAMAGES.div_ceil(files.len() as u64);
+        for index in 0..pages_per_file {
+            file.write_all_at(&noise, (len / pages_per_file * index) / 8192 * 8192)?;
         }
     }
     Ok(())

@@ -47,7 +47,8 @@ fn assert_clone_is_refused(cluster: &Cluster, members: &Members, name: &str) {
     assert!(refusal.is_some(), "{}", clone.tail(20));
 }
 
-/// The only address still leads to the leader, but the connection's path is dead.
+/// Asserts that a client abandons a connection that silently stops forwarding, although its only address still leads to
+/// the leader.
 fn assert_dead_relay_is_abandoned(cluster: &Cluster, leader: &str) {
     let balancer = Line::to(leader, u64::MAX);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -61,7 +62,7 @@ fn assert_dead_relay_is_abandoned(cluster: &Cluster, leader: &str) {
     });
 }
 
-/// What a cancelled backup leaves on a follower: a pack that was never registered.
+/// Creates a pack that was never registered, as a cancelled backup leaves on a follower.
 fn plant_pack(store: &Path) -> std::path::PathBuf {
     let pack = objects(store)
         .into_iter()
@@ -98,8 +99,8 @@ fn members_change_their_addresses_and_the_last_one_its_store() {
     let _ = cluster.ctl(["cluster", "transfer-leader", "ctl1"]).ok();
 
     // One batch of entries takes longer than a heartbeat interval to reach ctl3.
-    let line = Line::to(&members.all["ctl3"].address, THIN_LINE);
-    let _ = set_address(cluster, &[&format!("ctl3={}", line.address())]).ok();
+    let slow_link = Line::to(&members.all["ctl3"].address, THIN_LINE);
+    let _ = set_address(cluster, &[&format!("ctl3={}", slow_link.address())]).ok();
     let patterns: Vec<String> = (0..60)
         .map(|n| format!("/{n}{}", "/directory".repeat(90)))
         .collect();

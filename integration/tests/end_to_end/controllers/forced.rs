@@ -167,7 +167,7 @@ fn wait_for_leader_at_primary(cluster: &Cluster) {
 fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     let mut cluster = Cluster::start_with(Options::with_test_clock());
     let mut files = Files::add(&mut cluster, "web1");
-    // In another vault, because damage also pauses retention.
+    // This source is in another vault, because damage also pauses retention.
     let mut expiring = Files::add(&mut cluster, "web2");
     expiring.use_short_policy(&cluster);
     let mut members = two_sites(&mut cluster);
@@ -245,7 +245,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     );
     retried(cluster, &["snapshot", "delete", &incomplete]);
 
-    // The agent reconnects by itself, and the new generation survives a restart.
+    // The agent reconnects automatically, and the new generation survives a restart.
     files.back_up(cluster);
     members.process(STANDBY).kill();
     members.start(cluster, STANDBY);
@@ -254,7 +254,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
 
     rebuild_primary(cluster, &mut members);
     wait_for_refusal(cluster, &["site", "failback", "--lost", "ctl1,ctl2"], "--yes");
-    // Retention has had the restart and the rebuild to delete the older one.
+    // Retention is paused: it had time during the restart and the rebuild, but has not deleted the older snapshot.
     expiring.assert_all_restore(cluster);
     assert!(cluster.snapshots(&expiring.source).len() >= 2);
     retried(cluster, &["site", "failback", "--lost", "ctl1,ctl2", "--yes"]);
@@ -281,7 +281,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     world.server.execute("CREATE TABLE t (n int)");
     let _ = world.cluster.backup(archiving::SOURCE).ok();
     let mut members = two_sites(&mut world.cluster);
-    // Where clients find the standby, and the other members do not.
+    // An address at which clients can reach the standby, but the other members cannot.
     let hidden = members.all[STANDBY].address.replace(PEER_HOST, HIDDEN_HOST);
     let _ = world.cluster.ctl(["address", "add", &hidden]).ok();
     let offsite = world.cluster.dir().join("offsite");
@@ -302,7 +302,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     world.cluster.wait_in_sync();
     world.cluster.wait_equal_catalogs();
 
-    // The primary site keeps its quorum, and goes on without the standby.
+    // The primary site keeps its quorum and continues without the standby.
     kill_standby(&world.cluster, &members);
     let mut late_files = Files::add(&mut world.cluster, "web2");
     let cluster = &world.cluster;
@@ -316,7 +316,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     world.cluster.kill_agent("web2");
     let cluster = &world.cluster;
 
-    // The standby knows none of that, and uses the same page numbers.
+    // The standby has none of those changes, and reuses the same journal page numbers.
     members.start(cluster, STANDBY);
     let _ = force(cluster).ok();
     assert_eq!(cluster.snapshots(FILES)[0], shared);
@@ -351,7 +351,8 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
         status.stderr.contains(replaced).then_some(())
     });
 
-    // It still serves a host and an operator that have not, but it leaves the secondary store alone.
+    // The old generation still serves a host and an operator that have not seen the new one, but it does not write to
+    // the secondary store.
     world.cluster.start_agent("web2", None);
     let (world, cluster) = (&world, &world.cluster);
     let at_old_site = |args: &[&str]| cluster.ctl(["--config-dir", OLD_CONTEXT].iter().chain(args));
@@ -380,7 +381,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
         tree::read(&late_files.root),
     ));
     assert_eq!(owner(), stamp);
-    // This brings the leader's catalog copy up to date.
+    // This brings the leader's catalog backup up to date.
     let _ = at_old_site(&["doctor"]);
     for name in PRIMARY {
         let store = members.all[name].store_dir.to_str().unwrap();
@@ -422,8 +423,8 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     }
     cluster.wait_in_sync();
 
-    let import = |name: &str, of: &str| {
-        let store = format!("{name}={}", members.all[of].store_dir.display());
+    let import = |name: &str, store_owner: &str| {
+        let store = format!("{name}={}", members.all[store_owner].store_dir.display());
         cluster.ctl(["site", "failback", "--import", &store, "--kit", "kit.txt"])
     };
     assert_refused(&import("ctl1", STANDBY), "in use by the cluster");
@@ -492,7 +493,7 @@ fn missed_changes_and_operator_mistakes_lose_no_backup() {
     cluster.apply(&SHORT_POLICY.replace("last: 1", "last: 50"));
     retried(cluster, &["key", "rotate", "web1"]);
     let missed = files.back_up(cluster);
-    // This brings the leader's catalog copy up to date.
+    // This brings the leader's catalog backup up to date.
     let _ = cluster.ctl(["doctor"]);
     for name in PRIMARY {
         let store = members.all[name].store_dir.to_str().unwrap();
@@ -528,7 +529,8 @@ fn missed_changes_and_operator_mistakes_lose_no_backup() {
     assert_refused(&cluster.ctl(["key", "rotate", "web1"]), PAUSED);
     files.back_up(cluster);
 
-    let store = |name: &str, of: &str| format!("{name}={}", members.all[of].store_dir.display());
+    let store =
+        |name: &str, store_owner: &str| format!("{name}={}", members.all[store_owner].store_dir.display());
     let (ctl1, ctl2) = (store("ctl1", "ctl1"), store("ctl2", "ctl2"));
     retried(cluster, &["site", "failback", "--lost", "ctl1,ctl2", "--yes"]);
     members.all.remove("ctl1");

@@ -33,11 +33,11 @@ fn a_run_survives_the_death_of_the_leader() {
     cluster.wait_equal_catalogs();
     assert_eq!(runs(&cluster).len(), 1);
     let _ = ctl(&cluster, "restore --group shop --to restored").ok();
-    for (at, source) in MEMBERS.into_iter().enumerate() {
+    for (index, source) in MEMBERS.into_iter().enumerate() {
         // No member was skipped or repeated.
         assert_eq!(
             cluster.snapshots(source),
-            [run["members"][at]["snapshot"].as_str().unwrap()]
+            [run["members"][index]["snapshot"].as_str().unwrap()]
         );
         assert_eq!(
             restored_version(&cluster, &cluster.dir().join("restored"), source),

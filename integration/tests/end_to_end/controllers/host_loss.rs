@@ -22,7 +22,7 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
     let base = Server::base();
     let mut cluster = Cluster::start();
     let mut members = Members::three(&mut cluster);
-    // With small segments, a kill often meets the archiving of one.
+    // With small segments, a kill often interrupts the archiving of one.
     let programs = Path::new("/usr/lib/postgresql/15/bin");
     let mut server = Server::init_with(base.path(), "main", programs, &["--wal-segsize=1"]);
     server.start();
@@ -61,7 +61,7 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
                 (server.number("SELECT count(*) FROM commits") > stored + 20).then_some(())
             });
             wait::pause_for(Duration::from_millis(rng.below(1500)));
-            // Each of them is sometimes the first to die.
+            // Vary which of the three processes is killed first.
             let first = rng.index(3);
             for victim in (0..3).map(|step| (first + step) % 3) {
                 match (victim, lost_leader) {
@@ -116,7 +116,8 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
     }
 }
 
-/// Clients that move money, and insert a numbered row in each transaction. pgbench logs a transaction once it is acknowledged.
+/// A pgbench command whose clients transfer money and insert a numbered row in each transaction. pgbench logs a
+/// transaction once it is acknowledged.
 fn pgbench(server: &Server, logs: &Path, first_id: u64, rng: &mut Rng) -> Command {
     let script = format!(
         "\\set count :count + 1
@@ -214,7 +215,7 @@ fn assert_has(server: &Server, acknowledged: &BTreeSet<u64>, round: u64) {
     );
 }
 
-/// The children of a killed process may still write for a moment.
+/// Removes a directory, with retries: the children of a killed process may still write to it for a moment.
 fn remove(dir: &Path) {
     wait::until("a directory to be removed", || {
         let _ = fs::remove_dir_all(dir);

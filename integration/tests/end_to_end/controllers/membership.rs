@@ -77,7 +77,7 @@ fn a_single_controller_grows_to_five_and_shrinks_again() {
     assert_refused(remove("ctl4"), 11, "complete copies");
     let _ = force("ctl4").ok();
 
-    // Also a member that was offline at its removal learns of it.
+    // A member that was offline when it was removed also learns of its removal.
     members.start(cluster, "ctl1");
     for name in ["ctl1", "ctl4"] {
         assert_eq!(
@@ -95,16 +95,16 @@ fn a_single_controller_grows_to_five_and_shrinks_again() {
 fn members_restart_in_turn_and_a_minority_explains_how_to_restore() {
     let mut scenario = Scenario::start(Options::with_test_clock(), seed::of_run("rolling"), 20);
     let (mut members, receiver) = (Members::three(&mut scenario.cluster), Receiver::start());
-    let cas = |members: &Members| -> Vec<Vec<u8>> {
+    let issuing_cas = |members: &Members| -> Vec<Vec<u8>> {
         members
             .all
             .values()
             .map(|member| fs::read(member.config.with_file_name("identity/issuing-ca.pem")).unwrap())
             .collect()
     };
-    let before = cas(&members);
+    let before = issuing_cas(&members);
     let _ = scenario.cluster.ctl(["admin", "renew", "--kit", "kit.txt"]).ok();
-    assert!(cas(&members).iter().all(|ca| !before.contains(ca)));
+    assert!(issuing_cas(&members).iter().all(|ca| !before.contains(ca)));
 
     let mut newest = String::new();
     for name in ["ctl2", "ctl3", "ctl1"] {
@@ -132,7 +132,7 @@ fn members_restart_in_turn_and_a_minority_explains_how_to_restore() {
         members.start(&scenario.cluster, name);
     }
 
-    // The leader is the one that is left.
+    // Kill every member except the leader.
     let cluster = &scenario.cluster;
     let leader = cluster.wait_in_sync();
     let others = members.except(&leader);

@@ -6,7 +6,8 @@ use std::process::Command;
 /// Set in the copy of a test that runs inside its own network and mount namespaces.
 const INSIDE: &str = "HOLDFAST_TEST_IN_NAMESPACE";
 
-/// Runs the one test that matches `filter` in new namespaces, and returns true. Returns false in that copy.
+/// Runs the one test that matches `filter` as a child process in new namespaces, and returns true. In that child,
+/// returns false.
 pub(super) fn ran_inside(filter: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return false;
@@ -29,12 +30,12 @@ pub(super) fn run(line: &str) {
     let _ = Output::of(command).ok();
 }
 
-/// In the range reserved for documentation.
+/// A member's IP address, in the range reserved for documentation.
 pub(super) fn host(name: &str) -> String {
     name.replace("ctl", "192.0.2.")
 }
 
-/// Drops, or passes again, all packets from one member to another. A wrong hardware address does so silently.
+/// Blocks or unblocks all packets from one member to another. A wrong MAC address drops them silently.
 pub(super) fn set_link(from: &str, to: &str, is_up: bool) {
     let prefix = if is_up { "02" } else { "06" };
     run(&format!(

@@ -94,8 +94,8 @@ impl History {
             let called = self.now();
             if writes {
                 let value = self.last_value.fetch_add(1, Ordering::SeqCst) + 1;
-                // Without an answer it may take effect at any later time.
-                let at = self.record(Access::Write(value), called, i64::MAX);
+                // A write that gets no response may take effect at any later time.
+                let index = self.record(Access::Write(value), called, i64::MAX);
                 let files = Some(v1::FilesSpec {
                     roots: vec![format!("/{value}")],
                     ..Default::default()
@@ -108,7 +108,7 @@ impl History {
                     ..Default::default()
                 };
                 if control.put_source(request).await.is_ok() {
-                    self.operations.lock().unwrap()[at].return_time = self.now();
+                    self.operations.lock().unwrap()[index].return_time = self.now();
                     self.acknowledged.fetch_max(value, Ordering::SeqCst);
                 }
             } else if let Ok(answer) = control.list_sources(v1::ListRequest::default()).await {
@@ -189,12 +189,12 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
         let cluster = &scenario.cluster;
         let _ = cluster.ctl(["snapshot", "delete", &garbage]).ok();
         cluster.set_clock_ahead((round + 1) * 2 * DAY);
-        // A new tenure postpones the automatic collection, which would compete with the one below.
+        // A new leader postpones automatic garbage collection, which would compete with the run below.
         wait::until("a handover", || {
             (cluster.ctl(["cluster", "transfer-leader"]).code == 0).then_some(())
         });
 
-        // The fault begins after the collection has its permission, and before it deletes.
+        // The fault begins after garbage collection is authorised, and before it deletes anything.
         let leader = cluster.wait_in_sync();
         let (process, others) = (members.process(&leader), members.except(&leader));
         let stored = |name: &String| objects(&members.all[name].store_dir);

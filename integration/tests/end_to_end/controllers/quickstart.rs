@@ -1,4 +1,4 @@
-//! The cluster demo runs to its end.
+//! The quick start's cluster demo runs to completion.
 
 use holdfast_integration::harness::{Binaries, Output};
 use std::process::Command;

@@ -38,7 +38,7 @@ fn killing_the_leader_or_the_agent_at_any_step_repeats_no_command() {
     let mut world = World::start();
     world.kill_during_every_step(Victim::Leader);
     world.kill_during_every_step(Victim::Agent);
-    // Also between steps, and between the creation and the start of a job.
+    // Also kill at random moments: between steps, and between the creation and the start of a job.
     for round in 0..seed::count(0, 12) {
         let victim = [Victim::Leader, Victim::Agent][round % 2];
         world.begin();
@@ -112,7 +112,7 @@ impl World {
         self.finish();
     }
 
-    /// A restore is held by a low bandwidth.
+    /// Blocks or releases a step. The restore step is blocked by a low bandwidth limit.
     fn hold(&self, name: &str, is_held: bool) {
         if name == "files" {
             let source = source_document(SOURCE, &self.app.cluster.dir().join("data"), &[]);
@@ -184,8 +184,8 @@ impl World {
         }
     }
 
-    /// Acts as the operator until the run is as wanted. An election may interrupt a step at any time.
-    fn until(&self, what: &str, approves: bool, wanted: impl Fn(&Value) -> bool) -> Value {
+    /// Acts as the operator until `wanted` accepts the run. An election may interrupt a step at any time.
+    fn until(&self, stage: &str, approves: bool, wanted: impl Fn(&Value) -> bool) -> Value {
         let found = wait::poll(wait::PATIENCE, || {
             let run = self.app.run()?;
             if wanted(&run) {
@@ -194,7 +194,7 @@ impl World {
             self.decide(&run, approves);
             None
         });
-        found.unwrap_or_else(|| panic!("the run did not get past {what}: {:?}", self.app.run()))
+        found.unwrap_or_else(|| panic!("the run did not get past {stage}: {:?}", self.app.run()))
     }
 
     /// Repeats an interrupted restore, and skips an interrupted command.
@@ -218,7 +218,7 @@ impl World {
         }
     }
 
-    /// The output of a command that the catalog accepted or refused.
+    /// Repeats a command until the catalog accepts or refuses it, and returns its output.
     fn until_answered(&self, line: &str) -> String {
         wait::until(line, || {
             let output = self.app.ctl(line);

@@ -31,11 +31,11 @@ fn a_member_that_missed_backups_and_a_collection_catches_up() {
     let cluster = &scenario.cluster;
     let _ = cluster.ctl(["snapshot", "delete", &first]).ok();
     cluster.set_clock_ahead(2 * DAY);
-    wait::until("a collection", || {
+    wait::until("garbage collection", || {
         (cluster.ctl(["gc", "--ignore-undo-period"]).code == 0).then_some(())
     });
 
-    // Only one complete copy is left, and the next backup has to wait for the second.
+    // Only one member with complete data is left, so the next backup must wait for a second one to catch up.
     members.process("ctl1").kill();
     members.start(cluster, "ctl2");
     scenario.change();
@@ -127,7 +127,7 @@ fn a_member_with_an_emptied_or_reverted_disk_does_not_take_part() {
     copy(&data, &old);
     fs::remove_dir_all(&data).unwrap();
     members.start(&scenario.cluster, "ctl1");
-    let says = |members: &Members, text: &str| {
+    let assert_exits_with = |members: &Members, text: &str| {
         let process = members.process("ctl1");
         assert!(
             process
@@ -136,7 +136,7 @@ fn a_member_with_an_emptied_or_reverted_disk_does_not_take_part() {
         );
         assert!(!wait::until("the member to exit", || process.exited()).success());
     };
-    says(&members, "the Raft log of member ctl1 is not in");
+    assert_exits_with(&members, "the Raft log of member ctl1 is not in");
 
     scenario.change();
     scenario.backup();
@@ -148,7 +148,7 @@ fn a_member_with_an_emptied_or_reverted_disk_does_not_take_part() {
     members.process("ctl1").kill();
     copy(&old, &data);
     members.start(cluster, "ctl1");
-    says(&members, "no longer a member");
+    assert_exits_with(&members, "no longer a member");
     assert!(
         cluster
             .ctl(["status", "--check"])

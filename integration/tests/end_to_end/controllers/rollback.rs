@@ -36,7 +36,8 @@ fn wait_for_status(cluster: &Cluster, text: &str) -> String {
     })
 }
 
-/// Makes a backup that the followers then forget. Returns the leader, the stopped followers and the snapshot.
+/// Runs a backup, then rolls the followers back to before it. Returns the scenario, the members, the leader, the
+/// stopped followers and the snapshot's ID.
 fn forget_a_backup(test: &str) -> (Scenario, Members, String, Vec<String>, String) {
     let mut scenario = Scenario::start(Options::default(), seed::of_run(test), 5);
     let mut members = Members::three(&mut scenario.cluster);
@@ -77,7 +78,7 @@ fn the_only_member_with_the_lost_backups_keeps_them() {
     let store = &members.all[&leader].store_dir;
     assert_recovers(cluster, store, &id, scenario.root(), scenario.expected(&id));
 
-    // The way back that `status` describes.
+    // Recover as `status` advises.
     for name in &followers {
         members.process(name).kill();
     }

@@ -14,7 +14,7 @@ const FILES: &str = "web1/files";
 /// More than one pack.
 const FILE_LEN: usize = 18 << 20;
 
-/// `ctl1` and `ctl2` at site `primary`, and `ctl3` at site `standby`.
+/// Grows the cluster to `ctl1` and `ctl2` at site `primary`, and `ctl3` at site `standby`.
 fn two_and_one(cluster: &mut Cluster) -> Members {
     let mut members = Members::of(cluster);
     members.grow_at(cluster, "primary");

@@ -1,4 +1,4 @@
-//! Stream tails through growth, lagging members, damaged files, a deposed leader and a forced failover.
+//! Stream tails survive cluster growth, lagging members, damaged files, a deposed leader and a forced failover.
 
 use crate::streams::tail::client::{Client, SOURCE, retried, stored, tail_files};
 use holdfast_integration::{
@@ -35,7 +35,7 @@ fn a_lagging_member_leads_with_every_frame_and_a_deposed_leader_acknowledges_non
     let mut members = Members::three(&mut cluster);
     let cluster = &cluster;
     let address = |members: &Members, name: &str| members.all[name].address.clone();
-    // A member is in sync only with the tail.
+    // A member counts as in sync only once it has the stream tail.
     let leader = cluster.wait_in_sync();
     for member in members.all.values() {
         assert_eq!(stored(&member.store_dir).len(), 10);
@@ -79,7 +79,7 @@ fn lost_and_shortened_files_are_copied_from_another_member() {
     fs::remove_file(path(&members, &leader)).unwrap();
     client.assert_has(address, 0..10);
 
-    // While all are stopped, one file is deleted, and one loses its end in a way that only a comparison shows.
+    // While all members are stopped, delete one tail file, and shorten another so that only a comparison reveals it.
     cluster.wait_in_sync();
     assert_all_store(&members, 0..10);
     let names: Vec<String> = members.all.keys().cloned().collect();
@@ -114,7 +114,7 @@ fn an_import_reports_frames_that_only_a_former_member_has() {
     members.process(&standby).kill();
     client.append(cluster.address(), 10..20);
     let store = members.all["ctl1"].store_dir.to_str().unwrap().to_owned();
-    wait::until("a catalog copy", || {
+    wait::until("a catalog backup", || {
         let _ = cluster.ctl(["doctor"]);
         (!entries(&members.all["ctl1"].store_dir.join("catalog")).is_empty()).then_some(())
     });

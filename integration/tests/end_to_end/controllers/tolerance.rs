@@ -1,5 +1,5 @@
-//! The reported failure tolerance is true: whenever it is 1, backups survive the leader's death.
-//! Needs root, for network namespaces and small file systems.
+//! The reported failure tolerance is accurate: whenever it is 1, backups survive the loss of the leader. Needs root,
+//! for network namespaces and small file systems.
 
 use super::network::{self, host, run, set_link};
 use holdfast_integration::{
@@ -11,7 +11,8 @@ use holdfast_integration::{
 use serde_json::{Value, json};
 use std::{fs, io, path::PathBuf, time::Duration};
 
-/// How long random faults last before the figure is read. Debug builds test each input at least every 5 seconds.
+/// How long random faults last before the tolerance is read. Debug builds test each of its inputs at least every 5
+/// seconds.
 const FAULT_DURATION: Duration = Duration::from_secs(12);
 const HOUR: i64 = 3600;
 const NAMES: [&str; 3] = ["ctl1", "ctl2", "ctl3"];
@@ -31,8 +32,8 @@ enum Fault {
 
 impl Fault {
     fn random(rng: &mut Rng) -> Self {
-        let at = rng.index(3);
-        let (name, other) = (NAMES[at], NAMES[(at + 1 + rng.index(2)) % 3]);
+        let index = rng.index(3);
+        let (name, other) = (NAMES[index], NAMES[(index + 1 + rng.index(2)) % 3]);
         match rng.index(9) {
             0 | 1 => Self::Link(name, other),
             2 | 3 => Self::AgentRoute(name),
@@ -69,7 +70,7 @@ impl World {
         Self { members, scenario }
     }
 
-    /// Starts or ends a fault. Either can be repeated.
+    /// Starts or ends a fault. Both are idempotent.
     fn set(&self, fault: Fault, is_on: bool) {
         let fill = |dir: &PathBuf| {
             let path = dir.join("filler");
@@ -108,13 +109,13 @@ impl World {
         (output.code == 0).then(|| output.json())
     }
 
-    fn wait_for(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+    fn wait_for(&self, description: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let mut last = None;
         let found = wait::poll(wait::PATIENCE, || {
             last = self.status();
             last.clone().filter(&wanted)
         });
-        found.unwrap_or_else(|| panic!("status never showed {what}: {last:?}"))
+        found.unwrap_or_else(|| panic!("status never showed {description}: {last:?}"))
     }
 
     fn wait_for_reason(&self, reason: &str) -> Value {
@@ -124,7 +125,8 @@ impl World {
         })
     }
 
-    /// Ends the faults and starts the dead. Returns the leader and the followers once the tolerance is 1.
+    /// Ends the faults and restarts stopped members. Once the tolerance is 1, returns the leader's name followed by the
+    /// followers'.
     fn heal(&mut self, faults: &[Fault]) -> [&'static str; 3] {
         faults.iter().for_each(|fault| self.set(*fault, false));
         for name in NAMES {
@@ -164,7 +166,7 @@ fn leader(status: &Value) -> &str {
     leader.unwrap()["name"].as_str().unwrap()
 }
 
-/// Faults that change nothing until the leader is lost.
+/// Faults that have no effect until the leader is lost must still be reported.
 fn hidden_faults_are_reported(world: &mut World) {
     let [_, first, second] = world.heal(&[]);
     let faults = [

@@ -1,4 +1,5 @@
-//! Invariant 13: a session whose lease ended changes nothing. An agent sleeps through its lease and wakes.
+//! Invariant 13: a session with an expired lease changes nothing. The test suspends an agent until its lease expires,
+//! then resumes it.
 
 use holdfast_core::limits::LEASE_TTL;
 use holdfast_integration::{
@@ -20,9 +21,9 @@ fn an_agent_that_slept_through_its_lease_does_not_commit() {
     let running = std::thread::spawn(move || Output::of(command));
     agent.wait_for_phase(mark, "walk");
     agent.suspend();
-    // The lease is the leader's; it ends on its own clock.
+    // The leader expires the lease by its own clock.
     let controller = scenario.cluster.controller();
-    let ended = wait::poll(LEASE_TTL + Duration::from_secs(90), || {
+    let expired = wait::poll(LEASE_TTL + Duration::from_secs(90), || {
         let jobs = scenario.cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
         let live = jobs
             .iter()
@@ -30,25 +31,25 @@ fn an_agent_that_slept_through_its_lease_does_not_commit() {
         (!live).then_some(())
     });
     assert!(
-        ended.is_some(),
-        "the session of a sleeping agent never ends\n{}",
+        expired.is_some(),
+        "the session of the suspended agent did not expire\n{}",
         controller.tail(20)
     );
-    let after_end = scenario.cluster.snapshots(SOURCE).len();
+    let snapshots_at_expiry = scenario.cluster.snapshots(SOURCE).len();
     agent.resume();
     let output = running.join().unwrap();
     scenario.cluster.wait_connected(AGENT);
     let new = scenario.adopt();
-    // A retry may have made a snapshot of its own; the slept run itself must not have.
+    // A retry may have created a snapshot, but the suspended attempt must not have.
     assert!(
         output.code != 0 || new.len() == 1,
         "acknowledged without a snapshot: {output:?}"
     );
-    assert!(new.len() <= 1 && after_end == 1);
+    assert!(new.len() <= 1 && snapshots_at_expiry == 1);
     let done = wait::poll(wait::PATIENCE, || {
         (scenario.cluster.backup(SOURCE).code == 0).then_some(())
     });
-    assert!(done.is_some(), "no backup succeeds after it");
+    assert!(done.is_some(), "no backup succeeds after the lease expired");
     scenario.adopt();
     scenario.assert_all_restore();
 }

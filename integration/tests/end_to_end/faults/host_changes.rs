@@ -1,4 +1,5 @@
-//! Hosts are retired and come back, servers move, controllers are restored from older copies: backups stay within reach.
+//! Backups remain restorable when a host is retired and added again, when the controller moves, and when the controller
+//! is restored from an older copy.
 
 use holdfast_integration::{
     harness::{Cluster, Options, Output},
@@ -14,7 +15,7 @@ use std::{
 const AGENT: &str = "web1";
 const SOURCE: &str = "web1/data";
 
-/// A cluster with one backup, and what was backed up.
+/// Starts a cluster with one backup, and returns it with the source's root.
 fn start() -> (Cluster, PathBuf) {
     start_with(Options::default())
 }
@@ -78,7 +79,8 @@ fn agents_and_admins_follow_a_server_that_moves() {
     cluster.kill_agent(AGENT);
     cluster.start_agent(AGENT, None);
     cluster.wait_connected(AGENT);
-    // The old machine is switched on again: also when the new one is off for a moment, it takes nobody's backups.
+    // The old machine is switched on again. It must refuse to start, even while the new one is down, so that it accepts
+    // no backups.
     let old_config = cluster.dir().join("old.toml");
     let data = cluster.data_dir();
     fs::write(
@@ -90,8 +92,8 @@ fn agents_and_admins_follow_a_server_that_moves() {
         let mut command = cluster.command(&cluster.binaries().controller());
         command.args(["run", "--config"]).arg(&old_config);
         let refused = Output::of(command);
-        let said = format!("{}{}", String::from_utf8_lossy(&refused.stdout), refused.stderr);
-        assert!(refused.code != 0 && said.contains("has moved to"), "{said}");
+        let printed = format!("{}{}", String::from_utf8_lossy(&refused.stdout), refused.stderr);
+        assert!(refused.code != 0 && printed.contains("has moved to"), "{printed}");
         cluster.stop_controller();
     }
     cluster.start_controller(None);
@@ -130,13 +132,13 @@ fn a_controller_restored_from_an_older_copy_has_the_newer_backups() {
     cluster.wait_connected(AGENT);
     let _ = cluster.ctl(["gc"]).ok();
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
-    // What comes next has a number and a parent of its own.
+    // The next snapshot gets its own number and parent.
     fs::write(root.join("file"), "thursday").unwrap();
     let _ = cluster.backup(SOURCE).ok();
     assert_eq!(cluster.snapshots(SOURCE).len(), 4);
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
 
-    // What is deleted afterwards does not come back from the store a second time.
+    // A snapshot that is deleted afterwards is not imported from the store again.
     let _ = cluster.ctl(["snapshot", "delete", &all[1]]).ok();
     fs::write(clock.path(), (25 * 3600).to_string()).unwrap();
     let freed = cluster
@@ -154,7 +156,7 @@ fn a_controller_restored_from_an_older_copy_has_the_newer_backups() {
     assert_eq!(cluster.snapshots(SOURCE).len(), 3);
 }
 
-/// A clock that the test moves, by writing seconds into the file.
+/// Options for a test clock, and the file that holds its offset in seconds.
 fn with_clock() -> (Options, tempfile::NamedTempFile) {
     let clock = tempfile::NamedTempFile::new().unwrap();
     let path = clock.path().to_str().unwrap().to_owned();
@@ -206,7 +208,7 @@ fn a_controller_older_than_the_last_collection_finds_what_that_moved() {
     fs::write(root.join("file"), "later").unwrap();
     let _ = cluster.backup(SOURCE).ok();
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
-    // What is gone for good is told, and nothing that is needed goes with it.
+    // `verify` reports the snapshots whose data was collected. Deleting them removes nothing that is still needed.
     let _ = cluster.ctl(["verify"]).expect_code(4);
     for old in &all[1..] {
         let _ = cluster.ctl(["snapshot", "delete", old]).ok();
@@ -222,7 +224,7 @@ fn a_restore_of_long_ago_is_not_repeated_for_an_older_controller() {
     let (mut cluster, root) = start();
     cluster.kill_agent(AGENT);
     let to = cluster.dir().join("agent-restores/once");
-    let order = [
+    let restore_args = [
         "restore",
         SOURCE,
         "--agent",
@@ -231,8 +233,8 @@ fn a_restore_of_long_ago_is_not_repeated_for_an_older_controller() {
         "--to",
         to.to_str().unwrap(),
     ];
-    let _ordered = cluster.ctl_beside(&order);
-    wait::until("the order", || {
+    let _restoring = cluster.ctl_beside(&restore_args);
+    wait::until("the restore job", || {
         let jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
         jobs.iter().any(|job| job["kind"] == "restore").then_some(())
     });
@@ -246,7 +248,7 @@ fn a_restore_of_long_ago_is_not_repeated_for_an_older_controller() {
         (fs::read_to_string(&file).ok()? == "monday").then_some(())
     });
     cluster.wait_ready();
-    let all_over = || {
+    let all_succeeded = || {
         cluster
             .ctl(["get", "jobs", "-o", "json"])
             .ok()
@@ -254,7 +256,7 @@ fn a_restore_of_long_ago_is_not_repeated_for_an_older_controller() {
             .iter()
             .all(|job| job["state"] == "succeeded")
     };
-    wait::until("the restore's end", || all_over().then_some(()));
+    wait::until("the restore to finish", || all_succeeded().then_some(()));
 
     fs::write(&file, "edited since").unwrap();
     cluster.kill_agent(AGENT);
@@ -264,7 +266,7 @@ fn a_restore_of_long_ago_is_not_repeated_for_an_older_controller() {
     cluster.start_controller(None);
     cluster.start_agent(AGENT, None);
     cluster.wait_ready();
-    wait::until("the repeated order to be refused", || {
+    wait::until("the repeated restore to be refused", || {
         let jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
         jobs.iter().any(|job| job["state"] == "failed").then_some(())
     });

@@ -1,4 +1,4 @@
-//! What moves, waits or breaks while a backup runs costs time, and nothing else.
+//! Directories that are renamed during a backup, and more backups than can run at once, cause delays but no failures.
 
 use holdfast_integration::{
     harness::Cluster,
@@ -26,9 +26,9 @@ fn what_is_renamed_while_it_is_read_is_in_the_snapshot() {
     cluster.add_agent(AGENT, &[&root]);
     cluster.apply_limits(SOURCE, &root, "{bandwidth: 1KiB/s, read_rate: 1MiB/s}");
     let job = cluster.start_backup(SOURCE);
-    cluster.wait_for_job(&job, "at work", |job| job["state"] == "running");
+    cluster.wait_for_job(&job, "running", |job| job["state"] == "running");
     for client in 0..40 {
-        let name = |what: &str| root.join(format!("{what}{client:02}"));
+        let name = |prefix: &str| root.join(format!("{prefix}{client:02}"));
         rustix::fs::rename(name("client"), name("customer")).unwrap();
     }
     cluster.apply_source(SOURCE, &root);

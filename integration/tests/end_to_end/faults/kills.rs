@@ -1,5 +1,5 @@
-//! Invariants 1, 2, 4 under kill -9: agent and controller are killed in every phase of a backup and while
-//! they start. Whatever was visible stays, whatever is visible restores, and the next backup succeeds.
+//! Invariants 1, 2 and 4 under SIGKILL. The agent and the controller are killed in every phase of a backup and during
+//! startup. Visible snapshots remain visible and restorable, and the next backup succeeds.
 
 use holdfast_integration::{
     harness::{Options, Output, Trap},
@@ -15,7 +15,7 @@ enum Who {
     Controller,
 }
 
-/// Who announces a phase, and its name in the log.
+/// Each phase by the process that logs it and its name in the log.
 const PHASES: &[(Who, &str)] = &[
     (Who::Agent, "walk"),
     (Who::Agent, "upload"),
@@ -37,7 +37,7 @@ struct Run {
 impl Run {
     fn new(name: &str) -> Self {
         let seed = seed::of_run(name);
-        // Raft snapshots every few entries, so that one falls into every backup.
+        // Take a Raft snapshot every few entries, so that one occurs during every backup.
         let env = vec![("HOLDFAST_SNAPSHOT_LOG_BYTES".to_string(), "512".to_string())];
         let mut scenario = Scenario::start(
             Options {
@@ -55,7 +55,7 @@ impl Run {
         }
     }
 
-    /// Backs up with a trap set; returns the answer of the command line and whether the trap sprang.
+    /// Runs a backup with a trap armed. Returns the output of `holdfastctl` and whether the trap was triggered.
     fn backup_with_trap(&mut self, watched: Who, victim: Who, phase: &str, nth: usize) -> (Output, bool) {
         let cluster = &mut self.scenario.cluster;
         let delay = Duration::from_micros(if self.rng.chance(0.5) {
@@ -79,9 +79,9 @@ impl Run {
         });
         let mut command = cluster.command(&cluster.binaries().ctl());
         command.args(["backup", "run", SOURCE, "--wait"]);
-        // The command line waits for the victim to come back, so that it must run beside us.
+        // `holdfastctl` waits for the victim to restart, so it must run on another thread.
         let running = std::thread::spawn(move || Output::of(command));
-        let sprung = wait::poll(wait::PATIENCE, || {
+        let triggered = wait::poll(wait::PATIENCE, || {
             let process = match watched {
                 Who::Agent => cluster.agent_process(AGENT),
                 Who::Controller => cluster.controller(),
@@ -94,15 +94,15 @@ impl Run {
                 None
             }
         })
-        .expect("the trap to spring or the backup to end");
+        .expect("the trap to trigger or the backup to finish");
         match watched {
             Who::Agent => cluster.agent_process(AGENT).disarm(),
             Who::Controller => cluster.controller().disarm(),
         };
-        if sprung {
+        if triggered {
             self.restart(victim);
         }
-        (running.join().unwrap(), sprung)
+        (running.join().unwrap(), triggered)
     }
 
     fn restart(&mut self, victim: Who) {
@@ -118,37 +118,37 @@ impl Run {
         self.scenario.cluster.wait_connected(AGENT);
     }
 
-    /// One kill: a changed tree, a backup that dies, and everything checked afterwards.
+    /// Changes the source, kills `victim` during a backup when `watched` enters `phase`, and checks the result.
     fn kill_in(&mut self, watched: Who, victim: Who, phase: &str) {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
         for attempt in 0.. {
             self.scenario.change();
             let nth = if attempt == 0 { 1 + self.rng.index(3) } else { 1 };
             let start = std::time::Instant::now();
-            let (output, sprung) = self.backup_with_trap(watched, victim, phase, nth);
-            let told = start.elapsed();
+            let (output, triggered) = self.backup_with_trap(watched, victim, phase, nth);
+            let answered_after = start.elapsed();
             self.settle();
             eprintln!(
-                "{name}: sprung {sprung}, exit code {} after {:.1} s, settled after {:.1} s: {}",
+                "{name}: sprung {triggered}, exit code {} after {:.1} s, settled after {:.1} s: {}",
                 output.code,
-                told.as_secs_f64(),
+                answered_after.as_secs_f64(),
                 start.elapsed().as_secs_f64(),
                 output.stderr.lines().last().unwrap_or_default()
             );
             let mut new = self.scenario.adopt();
-            // What was acknowledged is there.
+            // An acknowledged backup has its snapshot.
             assert!(
                 output.code != 0 || new.len() == 1,
                 "{name}: the backup was reported as done, and {} snapshots are new\n{}",
                 new.len(),
                 output.stderr
             );
-            // The next run succeeds, and takes nothing away.
+            // The next backup succeeds, and no snapshot is lost.
             self.finish_backup(&name);
             new.extend(self.scenario.adopt());
             self.scenario.assert_none_lost();
             new.iter().for_each(|id| self.scenario.assert_restores(id));
-            if sprung {
+            if triggered {
                 *self.kills.entry(name).or_default() += 1;
                 return;
             }
@@ -159,7 +159,7 @@ impl Run {
         }
     }
 
-    /// A job that outlived its agent or controller may still run: the next one waits for its end.
+    /// Retries a backup until it succeeds. The job from before the kill may still be running and must finish first.
     fn finish_backup(&self, name: &str) {
         let mut last = None;
         let done = wait::poll(wait::PATIENCE, || {
@@ -171,7 +171,7 @@ impl Run {
         assert!(done.is_some(), "{name}: no backup succeeds any more: {last:?}");
     }
 
-    /// One kill while the victim starts, at a random moment.
+    /// Kills the victim at a random moment during its startup.
     fn kill_at_start(&mut self, victim: Who) {
         let name = format!("{victim:?} in its start").to_lowercase();
         let moment = Duration::from_micros(self.rng.below(250_000));

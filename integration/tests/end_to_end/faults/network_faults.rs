@@ -1,5 +1,5 @@
-//! A backup, a stream of WAL and a restore over a line that breaks at random moments, with restarts of the controller among them: all end
-//! by themselves.
+//! A backup, WAL archiving and a restore all finish without intervention, despite random network faults and controller
+//! restarts.
 
 use holdfast_integration::{
     harness::{Archiving, Cluster, Line, Output},
@@ -16,12 +16,12 @@ use std::{
 const FILES: &str = "web1";
 const SOURCE: &str = "web1/data";
 const DATABASE: &str = "db1";
-/// Of each connection and direction.
+/// Bytes per second for each connection and direction.
 const RATE: u64 = 6 << 20;
-/// Bytes of the source for each break while it is backed up: each finds the run at work.
+/// Bytes of source data per fault during the backup, so that every fault hits a running job.
 const BYTES_PER_BREAK: usize = 20 << 20;
 
-/// Lets an agent that has joined dial that address, and no other.
+/// Makes a joined agent connect only to `address`.
 fn dial(cluster: &Cluster, agent: &str, address: &str) {
     let path = cluster.agent(agent).state_dir.join("identity/agent.json");
     let mut membership: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
@@ -29,8 +29,8 @@ fn dial(cluster: &Cluster, agent: &str, address: &str) {
     fs::write(&path, serde_json::to_vec(&membership).unwrap()).unwrap();
 }
 
-/// The admin's context with another address of the controller.
-fn context_over(cluster: &Cluster, line: &Line) -> PathBuf {
+/// Copies the administrator's context, changes it to connect through the proxy, and returns its directory.
+fn context_over(cluster: &Cluster, proxy: &Line) -> PathBuf {
     let dir = cluster.dir().join("admin-over-the-line");
     let copied = std::process::Command::new("cp")
         .arg("-a")
@@ -40,21 +40,21 @@ fn context_over(cluster: &Cluster, line: &Line) -> PathBuf {
     assert!(copied.success());
     let file = dir.join("context.toml");
     let text = fs::read_to_string(&file).unwrap();
-    fs::write(&file, text.replace(cluster.address(), line.address())).unwrap();
+    fs::write(&file, text.replace(cluster.address(), proxy.address())).unwrap();
     dir
 }
 
-/// One thing that happens to a line.
-fn break_once(cluster: &mut Cluster, line: &Line, rng: &mut Rng) {
+/// After a random pause, injects one random network fault or restarts the controller.
+fn break_once(cluster: &mut Cluster, proxy: &Line, rng: &mut Rng) {
     wait::pause_for(Duration::from_millis(200 + rng.below(2500)));
     let time = Duration::from_millis(300 + rng.below(5000));
-    let what = rng.below(6);
-    println!("{what} for {time:?}");
-    match what {
-        0 | 1 => line.cut(),
-        2 => line.forget(),
-        3 => line.stall(time),
-        4 => line.slow(time),
+    let fault = rng.below(6);
+    println!("{fault} for {time:?}");
+    match fault {
+        0 | 1 => proxy.cut(),
+        2 => proxy.forget(),
+        3 => proxy.stall(time),
+        4 => proxy.slow(time),
         _ => {
             cluster.kill_controller();
             cluster.start_controller(None);
@@ -63,10 +63,10 @@ fn break_once(cluster: &mut Cluster, line: &Line, rng: &mut Rng) {
     }
 }
 
-fn write_source(root: &Path, rng: &mut Rng, breaks: u64) -> usize {
+fn write_source(root: &Path, rng: &mut Rng, faults: u64) -> usize {
     fs::create_dir(root).unwrap();
     let mut bytes = vec![0; BYTES_PER_BREAK / 4];
-    let files = 4 * breaks as usize;
+    let files = 4 * faults as usize;
     for n in 0..files {
         rng.fill(&mut bytes);
         fs::write(root.join(n.to_string()), &bytes).unwrap();
@@ -78,26 +78,26 @@ fn write_source(root: &Path, rng: &mut Rng, breaks: u64) -> usize {
 fn whatever_happens_to_the_line_all_ends_well() {
     let seed = seed::of_run("lines_break");
     let mut rng = Rng::new(seed);
-    // Half of them while it is backed up, half while it is restored.
-    let breaks = seed::count(2, 25) as u64;
+    // Number of faults during the backup, and again during the restore.
+    let faults = seed::count(2, 25) as u64;
     let mut archiving = Archiving::start("");
-    let line = Line::to(archiving.cluster.address(), RATE);
+    let proxy = Line::to(archiving.cluster.address(), RATE);
     let cluster = &mut archiving.cluster;
     let root = cluster.dir().join("source");
-    let len = write_source(&root, &mut rng, breaks);
+    let len = write_source(&root, &mut rng, faults);
     cluster.join_agent(FILES, &[&root]);
     cluster.kill_agent(DATABASE);
     for agent in [FILES, DATABASE] {
-        dial(cluster, agent, line.address());
+        dial(cluster, agent, proxy.address());
         cluster.start_agent(agent, None);
         cluster.wait_connected(agent);
     }
     cluster.apply_source(SOURCE, &root);
     archiving.server.execute("CREATE TABLE t (n int, text text)");
-    let before = line.sent_up();
+    let before = proxy.sent_up();
     let job = archiving.cluster.start_backup(SOURCE);
-    for _ in 0..breaks {
-        break_once(&mut archiving.cluster, &line, &mut rng);
+    for _ in 0..faults {
+        break_once(&mut archiving.cluster, &proxy, &mut rng);
         archiving
             .server
             .execute("INSERT INTO t SELECT n, md5(n::text) FROM generate_series(1, 20000) n");
@@ -112,18 +112,18 @@ fn whatever_happens_to_the_line_all_ends_well() {
     assert_eq!(ended["state"], "succeeded", "{ended:#}");
     println!(
         "{len} bytes to back up, {} sent by both agents, WAL among them",
-        line.sent_up() - before
+        proxy.sent_up() - before
     );
 
     let to = cluster.dir().join("restored");
     let mut restore = cluster.command(&cluster.binaries().ctl());
     restore
-        .env("HOLDFAST_CONFIG_DIR", context_over(cluster, &line))
+        .env("HOLDFAST_CONFIG_DIR", context_over(cluster, &proxy))
         .args(["restore", SOURCE, "--to"])
         .arg(&to);
     let restoring = thread::spawn(move || Output::of(restore));
-    for _ in 0..breaks {
-        break_once(cluster, &line, &mut rng);
+    for _ in 0..faults {
+        break_once(cluster, &proxy, &mut rng);
     }
     let _ = restoring.join().unwrap().ok();
     let restored = holdfast_integration::harness::restored_root(&to, &root);

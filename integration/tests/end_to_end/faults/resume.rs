@@ -1,4 +1,4 @@
-//! An interrupted run sends little again: what it stored counts, and the next run sends the rest.
+//! Tests that a resumed backup reuses the data that the interrupted attempt stored, and uploads little of it again.
 
 use holdfast_core::limits::{CHUNK_MAX, PACK_TARGET, UPLOADS_IN_FLIGHT};
 use holdfast_integration::{
@@ -15,10 +15,10 @@ use std::{
 const AGENT: &str = "web1";
 const SOURCE: &str = "web1/data";
 const WORKERS: usize = 2;
-/// Packs that an uninterrupted run sends, about.
+/// Approximate number of packs that an uninterrupted backup uploads.
 const PACKS: usize = 10;
 
-/// Files of several sizes, small and large, that do not compress: what is sent is what is read.
+/// Creates incompressible files of several sizes, so that the bytes uploaded equal the bytes read.
 fn make(root: &Path, seed: u64) {
     fs::create_dir_all(root.join("small")).unwrap();
     let mut rng = Rng::new(seed);
@@ -45,7 +45,7 @@ fn start(root: &Path) -> Cluster {
     cluster
 }
 
-/// Bytes that the last attempt of a job sent, by its own count.
+/// Waits for a job to succeed. Returns the number of bytes that its last attempt reports as uploaded.
 fn sent_by(cluster: &Cluster, job: &str) -> u64 {
     let ended = cluster.wait_for_job(job, "succeeded", |job| job["state"] == "succeeded");
     ended["stats"]["bytes_stored"].as_u64().unwrap()
@@ -69,7 +69,7 @@ fn a_killed_run_is_taken_up_where_it_was() {
     );
 
     let mut cluster = start(&root);
-    // Killed when it begins to send a pack in the middle of the run.
+    // Kill the agent when it begins to upload a pack in the middle of the backup.
     let nth = PACKS / 2 + Rng::new(seed).index(3);
     cluster.agent_process(AGENT).arm(Trap {
         nth,
@@ -83,25 +83,25 @@ fn a_killed_run_is_taken_up_where_it_was() {
     let second = sent_by(&cluster, &job);
     assert_eq!(cluster.job(&job)["attempt"], 2);
 
-    let pack = (PACK_TARGET + CHUNK_MAX) as u64;
-    // The first attempt sent what was kept and, at most, the packs that were under way.
-    let first = kept + UPLOADS_IN_FLIGHT as u64 * pack;
-    let again = (first + second).saturating_sub(uninterrupted);
+    let pack_len_max = (PACK_TARGET + CHUNK_MAX) as u64;
+    // The first attempt sent the stored packs, plus at most the packs in flight.
+    let first = kept + UPLOADS_IN_FLIGHT as u64 * pack_len_max;
+    let resent = (first + second).saturating_sub(uninterrupted);
     println!(
-        "uninterrupted {uninterrupted}, kept of the first attempt {kept}, second attempt {second}: sent again at most {again}"
+        "uninterrupted {uninterrupted}, kept of the first attempt {kept}, second attempt {second}: sent again at most {resent}"
     );
     assert!(kept > 0, "the kill came before anything was stored");
     assert!(
-        again <= 2 * WORKERS as u64 * pack,
-        "{again} bytes were sent again, more than two packs for each of {WORKERS} workers"
+        resent <= 2 * WORKERS as u64 * pack_len_max,
+        "{resent} bytes were sent again, more than two packs for each of {WORKERS} workers"
     );
-    // And what was stored before the kill was not stored twice.
+    // Data stored before the kill was not stored twice.
     assert!(
         second < uninterrupted - kept / 2,
         "{second} of {uninterrupted}, {kept} kept"
     );
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
-    // What was on its way when its sender died goes with its session.
+    // An upload that was in flight when the agent died is deleted with its session.
     wait::until("the half-sent pack to be removed", || {
         cluster.uploads_under_way().is_empty().then_some(())
     });

@@ -1,5 +1,7 @@
-//! Restores over trees that changed since, broken off at a random moment or with a pack lost: each path holds its old or its new content
-//! whole, nothing is deleted before everything is back, and a second run does what its plan says.
+//! Tests in-place restores over changed trees that are interrupted at a random moment or lack a pack.
+//!
+//! Each path holds either its complete old or its complete new content. Nothing is deleted before everything is
+//! restored, and a second run does what its restore plan reports.
 
 use holdfast_integration::{
     harness::{Cluster, Process},
@@ -28,7 +30,7 @@ fn noise(path: &Path, len: usize, rng: &mut Rng) {
     fs::write(path, bytes).unwrap();
 }
 
-/// Renames, writes, removes, and puts other kinds in the place of things: what is in a directory before the directory.
+/// Randomly renames, rewrites or removes entries, or changes their type. Children are changed before their directory.
 fn change(root: &Path, saved: &Tree, rng: &mut Rng) {
     for (relative, entry) in saved.iter().skip(1).rev() {
         let path = tree::join(root, relative);
@@ -54,21 +56,21 @@ fn change(root: &Path, saved: &Tree, rng: &mut Rng) {
 
 fn assert_old_or_new(saved: &Tree, before: &Tree, after: &Tree) {
     let kind = |tree: &Tree, path: &[u8]| tree.get(path).map(|entry| entry.kind.clone());
-    // Under its own name, or beside the directory that is being deleted for it.
-    let is_all_back = saved.iter().all(|(path, entry)| {
+    // Each saved entry exists under its own name, or next to the directory that is being deleted to make way for it.
+    let is_all_restored = saved.iter().all(|(path, entry)| {
         kind(after, path).as_ref() == Some(&entry.kind)
             || kind(before, path) == Some(Kind::Dir) && after.values().any(|other| other.kind == entry.kind)
     });
     for path in saved.keys().chain(before.keys()) {
         let (old, new, now) = (kind(before, path), kind(saved, path), kind(after, path));
-        let is_beside = after.values().any(|other| Some(&other.kind) == old.as_ref());
-        let is_right = match (&old, &new) {
+        let old_is_preserved = after.values().any(|other| Some(&other.kind) == old.as_ref());
+        let is_valid = match (&old, &new) {
             _ if now == old => true,
-            (Some(Kind::File(..)), Some(Kind::Dir)) => is_beside || is_all_back,
-            (Some(Kind::Dir), _) | (_, None) => is_all_back,
+            (Some(Kind::File(..)), Some(Kind::Dir)) => old_is_preserved || is_all_restored,
+            (Some(Kind::Dir), _) | (_, None) => is_all_restored,
             _ => now == new,
         };
-        assert!(is_right, "{}: was {old:?}, is {now:?}", path.escape_ascii());
+        assert!(is_valid, "{}: was {old:?}, is {now:?}", path.escape_ascii());
     }
 }
 
@@ -80,11 +82,11 @@ fn a_restore_that_breaks_off_costs_nothing() {
     fs::create_dir(&root).unwrap();
     cluster.add_agent("web1", &[&root]);
     cluster.apply_source(SOURCE, &root);
-    // A backup for each, so that they lie in different packs.
-    for (name, large) in [("a", 9 << 20), ("b", 10 << 20), ("c", 5 << 20)] {
+    // Back up after each directory, so that the directories are stored in different packs.
+    for (name, large_len) in [("a", 9 << 20), ("b", 10 << 20), ("c", 5 << 20)] {
         let dir = root.join(name);
         fs::create_dir_all(dir.join("sub")).unwrap();
-        noise(&dir.join("large"), large, &mut rng);
+        noise(&dir.join("large"), large_len, &mut rng);
         for n in 0..8 {
             noise(&dir.join(format!("file{n}")), 100 + rng.index(50_000), &mut rng);
             noise(&dir.join(format!("sub/file{n}")), 100, &mut rng);
@@ -102,7 +104,7 @@ fn a_restore_that_breaks_off_costs_nothing() {
     let began = Instant::now();
     let _ = cluster.ctl(RESTORE).ok();
     let duration = began.elapsed();
-    let (rounds, mut midway) = (seed::count(15, 300), 0);
+    let (rounds, mut partial_restores) = (seed::count(15, 300), 0);
     for round in 0..rounds {
         change(&root, &saved, &mut rng);
         let before = tree::read(&root);
@@ -126,22 +128,22 @@ fn a_restore_that_breaks_off_costs_nothing() {
         }
         let after = tree::read(&root);
         assert_old_or_new(&saved, &before, &after);
-        midway += usize::from(after != before && after != saved);
+        partial_restores += usize::from(after != before && after != saved);
 
         let plan = cluster.ctl(RESTORE.iter().chain(&["--dry-run"])).ok().json()["plan"].take();
-        let done = cluster.ctl(RESTORE).ok().json();
+        let report = cluster.ctl(RESTORE).ok().json();
         assert_eq!(
             (&plan, &plan["delete"]["count"]),
-            (&done["plan"], &done["removed"])
+            (&report["plan"], &report["removed"])
         );
-        let same = saved.iter().filter(|(path, entry)| {
+        let unchanged = saved.iter().filter(|(path, entry)| {
             entry.kind != Kind::Dir && after.get(*path).is_some_and(|now| now.kind == entry.kind)
         });
-        assert_eq!(plan["same"], same.count());
+        assert_eq!(plan["same"], unchanged.count());
         tree::assert_same("after the second run", &saved, &tree::read(&root));
     }
-    eprintln!("{midway} of {rounds} restores ended between the two states");
-    assert!(midway > 0);
+    eprintln!("{partial_restores} of {rounds} restores ended between the two states");
+    assert!(partial_restores > 0);
 }
 
 #[test]
@@ -163,7 +165,7 @@ fn a_lost_file_is_found_and_an_agent_brings_it_back_beside_newer_work() {
     let at = found[0]["last_saved_at"].as_str().unwrap();
     assert!(cluster.ctl(["get", "snapshots"]).text().contains(at));
     let dir = root.to_str().unwrap();
-    let restore = |more| {
+    let restore = |flag| {
         cluster
             .ctl([
                 "restore",
@@ -177,7 +179,7 @@ fn a_lost_file_is_found_and_an_agent_brings_it_back_beside_newer_work() {
                 "--to",
                 dir,
                 "--in-place",
-                more,
+                flag,
             ])
             .ok()
             .text()

@@ -1,5 +1,5 @@
-//! Every kind of file and everything about files goes in and comes back, compared by tools that share
-//! nothing with the product: rsync, getfacl, getcap, getfattr, lsattr, find.
+//! Every file type and all file metadata survive a backup and a restore. The trees are compared with tools that are
+//! independent of the product: rsync, getfacl, getcap, getfattr, lsattr and find.
 
 use holdfast_integration::{
     harness::{Cluster, restored_root},
@@ -23,7 +23,7 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// What a tool says about a tree, run in it.
+/// Runs `program` in `dir` and returns its output.
 fn tool(dir: &Path, program: &str, args: &[&str]) -> String {
     let output = Command::new(program)
         .args(args)
@@ -40,7 +40,7 @@ fn tool(dir: &Path, program: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Trees with immutable files in them; freed in the end, so that they can be removed.
+/// Clears the immutable and append-only flags in these trees on drop, so that they can be removed.
 struct Freed(Vec<PathBuf>);
 
 impl Drop for Freed {
@@ -67,8 +67,8 @@ fn make_tree(root: &Path) {
     }
     fs::write(root.join(OsStr::from_bytes(b"any \xff\n bytes")), b"odd").unwrap();
     fs::write(at("zeros"), vec![0; 200_000]).unwrap();
-    // Sparse: small, large, and cut into segments of fixed length.
-    for (name, len, islands) in [
+    // Sparse files: small, large, a database that is chunked at fixed lengths, and one without data.
+    for (name, len, data_offsets) in [
         ("sparse-small", 1_u64 << 20, &[500_000_u64][..]),
         ("sparse-large", 90 << 20, &[0, 44 << 20, (90 << 20) - 9]),
         ("sparse.db", 70 << 20, &[100_000, 33_333_333]),
@@ -79,9 +79,9 @@ fn make_tree(root: &Path) {
         if name.ends_with(".db") {
             file.write_all_at(b"SQLite format 3\0", 0).unwrap();
         }
-        islands
+        data_offsets
             .iter()
-            .for_each(|place| file.write_all_at(b"an island", *place).unwrap());
+            .for_each(|offset| file.write_all_at(b"an island", *offset).unwrap());
     }
     for (name, mode) in [("set-uid", 0o4755), ("set-gid", 0o2711), ("locked", 0o600)] {
         fs::write(at(name), name).unwrap();
@@ -91,7 +91,7 @@ fn make_tree(root: &Path) {
     symlink("small", at("link")).unwrap();
     symlink("/nowhere\u{e4}", at("dangling")).unwrap();
     rustix::fs::mknodat(CWD, at("pipe"), FileType::Fifo, 0o620.into(), 0).unwrap();
-    // Names of one file, in one directory and across several.
+    // Hard links, within one directory and across several.
     for (file, name) in [
         ("small", "small-2"),
         ("small", "dir/deep/small-3"),
@@ -172,17 +172,17 @@ fn make_what_only_root_can(root: &Path) {
         }
         tool(root, "chattr", &[flags, name]);
     }
-    // A file of two names, which takes no third.
+    // An immutable file with two hard links. No link can be added once the flag is set.
     fs::write(at("flagged/two"), b"two names").unwrap();
     fs::hard_link(at("flagged/two"), at("two")).unwrap();
     tool(root, "chattr", &["+i", "two"]);
 }
 
-/// Sockets are not backed up; links and devices have no flags.
+/// Commands that list ACLs and inode flags. Sockets are not backed up; symbolic links and devices have no flags.
 const LISTS: &str = "find . ! -type s -print0 | sort -z | xargs -0 getfacl -P --numeric";
 const FLAGS: &str = r"find . \( -type f -o -type d \) -print0 | sort -z | xargs -0 lsattr -d";
 
-/// Panics unless two trees are the same to all tools.
+/// Asserts that no tool finds a difference between the two trees.
 fn assert_same(source: &Path, restored: &Path) {
     let from = format!("{}/", source.display());
     let to = format!("{}/", restored.display());
@@ -200,18 +200,18 @@ fn assert_same(source: &Path, restored: &Path) {
         ],
     );
     assert_eq!(changes, "", "rsync would change something");
-    let look = |dir: &Path| {
+    let describe = |dir: &Path| {
         let sorted = |text: String| {
             let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
             lines.sort();
             lines
         };
-        let all = "%P\\t%y\\t%m\\t%U:%G\\t%n\\t%T@\\t%l\\n";
-        let mut said = vec![
+        let find_format = "%P\\t%y\\t%m\\t%U:%G\\t%n\\t%T@\\t%l\\n";
+        let mut listings = vec![
             sorted(tool(
                 dir,
                 "find",
-                &[".", "-mindepth", "1", "!", "-type", "s", "-printf", all],
+                &[".", "-mindepth", "1", "!", "-type", "s", "-printf", find_format],
             )),
             sorted(tool(dir, "find", &[".", "-type", "f", "-printf", "%P\\t%s\\n"])),
             vec![tool(dir, "sh", &["-c", LISTS])],
@@ -222,19 +222,22 @@ fn assert_same(source: &Path, restored: &Path) {
             )),
         ];
         if is_root() {
-            said.push(sorted(tool(dir, "getcap", &["-r", "."])));
-            said.push(vec![tool(dir, "sh", &["-c", FLAGS])]);
+            listings.push(sorted(tool(dir, "getcap", &["-r", "."])));
+            listings.push(vec![tool(dir, "sh", &["-c", FLAGS])]);
         }
-        said
+        listings
     };
-    for (one, other) in look(source).into_iter().zip(look(restored)) {
-        assert!(!one.is_empty());
-        assert_eq!(one, other);
+    for (expected, actual) in describe(source).into_iter().zip(describe(restored)) {
+        assert!(!expected.is_empty());
+        assert_eq!(expected, actual);
     }
     for name in ["sparse-small", "sparse-large", "sparse.db", "hollow"] {
         let blocks = |root: &Path| fs::metadata(root.join(name)).unwrap().blocks();
-        let (one, other) = (blocks(source), blocks(restored));
-        assert!(other <= one + 16, "{name}: {other} blocks instead of {one}");
+        let (expected, actual) = (blocks(source), blocks(restored));
+        assert!(
+            actual <= expected + 16,
+            "{name}: {actual} blocks instead of {expected}"
+        );
     }
 }
 
@@ -245,7 +248,7 @@ fn all_metadata_comes_back() {
     let targets: Vec<_> = (1..=3)
         .map(|n| cluster.dir().join(format!("target-{n}")))
         .collect();
-    let _freed = Freed([std::slice::from_ref(&root), &targets[..]].concat());
+    let _clear_flags = Freed([std::slice::from_ref(&root), &targets[..]].concat());
     fs::create_dir(&root).unwrap();
     make_tree(&root);
     let _socket = UnixListener::bind(root.join("socket")).unwrap();
@@ -263,13 +266,13 @@ fn all_metadata_comes_back() {
     let _ = cluster.backup("host/everything").ok();
     restore(&cluster, &targets[0]);
 
-    // Nothing changed: nothing is read, and nothing gets lost.
+    // A backup of the unchanged tree reads no data and loses nothing.
     let _ = cluster.backup("host/everything").ok();
     let rows = cluster.ctl(["get", "snapshots", "-o", "json"]).ok().rows();
     assert!(rows.iter().any(|row| row["stats"]["bytes_read"] == 0), "{rows:?}");
     restore(&cluster, &targets[1]);
 
-    // Changes that leave content and times of modification as they are.
+    // Change only metadata, leaving content and modification times as they are.
     tool(&root, "setfacl", &["-x", "u:7", "middle"]);
     tool(&root, "setfattr", &["-x", "user.comment", "small"]);
     tool(&root, "setfattr", &["-n", "user.new", "-v", "new", "dir/deep"]);
@@ -292,29 +295,29 @@ fn a_file_of_terabytes_that_is_mostly_hole_comes_back() {
     let path = root.join("file");
     let file = File::create(&path).unwrap();
     if file.set_len(3 * TIB).is_err() {
-        eprintln!("this file system has no files of that length");
+        eprintln!("this file system does not support files of that size");
         return;
     }
-    let islands = [0, TIB - 3, 2 * TIB + 12_345, 3 * TIB - 9];
-    islands
+    let data_offsets = [0, TIB - 3, 2 * TIB + 12_345, 3 * TIB - 9];
+    data_offsets
         .iter()
-        .for_each(|place| file.write_all_at(b"an island", *place).unwrap());
+        .for_each(|offset| file.write_all_at(b"an island", *offset).unwrap());
     cluster.add_agent("host", &[&root]);
     cluster.apply_source("host/huge", &root);
     let _ = cluster.backup("host/huge").ok();
     let to = cluster.dir().join("to");
     let _ = cluster.restore("host/huge", &to).ok();
-    let back = File::open(restored_root(&to, &root).join("file")).unwrap();
-    let stat = back.metadata().unwrap();
+    let restored = File::open(restored_root(&to, &root).join("file")).unwrap();
+    let stat = restored.metadata().unwrap();
     assert_eq!(stat.len(), 3 * TIB);
     assert!(
         stat.blocks() <= file.metadata().unwrap().blocks() + 64,
         "{} blocks",
         stat.blocks()
     );
-    for place in islands {
+    for offset in data_offsets {
         let mut found = [1; 40];
-        let len = back.read_at(&mut found, place).unwrap();
+        let len = restored.read_at(&mut found, offset).unwrap();
         let mut expected = [0; 40];
         expected[..9].copy_from_slice(b"an island");
         assert_eq!(found[..len], expected[..len]);

@@ -44,7 +44,7 @@ fn changes_start_backups_and_diff_hides_secrets() {
         applied.stderr
     );
 
-    // Waits for the snapshot, then moves the clock past the least interval between backups.
+    // Waits for the snapshot, then moves the clock past the minimum interval between backups.
     let wait_for_snapshot = |cluster: &Cluster, count: usize| {
         wait::until("a backup that a change started", || {
             let source = ctl(cluster, "get sources -o json").ok().rows().remove(0);

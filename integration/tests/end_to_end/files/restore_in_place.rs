@@ -1,5 +1,5 @@
-//! A restore in place that is killed never looks finished when it is not, and goes on when it is run again;
-//! what `--delete` shows is what it does.
+//! Tests in-place restores. A killed restore never leaves a file that looks finished but is not, and it resumes when
+//! run again. The preview of `--delete` matches its effect.
 
 use holdfast_integration::{
     harness::{Options, Process, restored_root},
@@ -16,9 +16,9 @@ use std::{
     time::Duration,
 };
 
-/// Length of the large file: an interrupted restore keeps what it wrote of it.
+/// Length of the large file. An interrupted restore keeps the part of it that was already written.
 const LARGE: usize = 96 << 20;
-/// Longest wait before a kill; a whole restore takes about as long.
+/// Maximum delay before a kill. A complete restore takes about as long.
 const KILL_WITHIN_MILLIS: u64 = 250;
 
 fn scenario(test: &str) -> (Scenario, Rng, String) {
@@ -36,19 +36,19 @@ fn scenario(test: &str) -> (Scenario, Rng, String) {
     (scenario, rng, id)
 }
 
-fn arguments(id: &str, to: &Path, more: &[&str]) -> Vec<OsString> {
-    let what = format!("{SOURCE}@{id}");
+fn arguments(id: &str, to: &Path, extra_args: &[&str]) -> Vec<OsString> {
+    let selector = format!("{SOURCE}@{id}");
     let fixed = [
         OsStr::new("restore"),
-        OsStr::new(&what),
+        OsStr::new(&selector),
         OsStr::new("--to"),
         to.as_os_str(),
     ];
-    let more = more.iter().map(OsStr::new);
-    fixed.into_iter().chain(more).map(OsStr::to_owned).collect()
+    let extra_args = extra_args.iter().map(OsStr::new);
+    fixed.into_iter().chain(extra_args).map(OsStr::to_owned).collect()
 }
 
-/// Damages what was restored: bytes of the large files, whole small ones, lengths.
+/// Damages the restored tree: overwrites parts of the large files, and deletes or replaces small files.
 fn scribble(root: &Path, rng: &mut Rng) {
     for name in ["large", "sparse"] {
         let Ok(file) = File::options().write(true).open(root.join(name)) else {
@@ -85,7 +85,7 @@ fn a_killed_restore_in_place_goes_on_and_ends_equal() {
     let expected = scenario.expected(&id);
     let mut killed = 0;
     for round in 0..seed::count(8, 60) {
-        // The first rounds go on with what an interrupted restore into an empty directory left.
+        // The first rounds resume an interrupted restore into an empty directory, without added damage.
         if round >= 2 && root.exists() {
             scribble(&root, &mut rng);
         }
@@ -93,7 +93,7 @@ fn a_killed_restore_in_place_goes_on_and_ends_equal() {
         let first = round == 0;
         command.args(arguments(&id, &to, if first { &[] } else { &["--in-place"] }));
         let process = Process::start("restore", command, None);
-        // At a random moment after something is there.
+        // Kill the restore at a random moment after it has begun to write.
         wait::until("the restore to begin", || {
             (root.exists() || process.exited().is_some()).then_some(())
         });
@@ -105,10 +105,10 @@ fn a_killed_restore_in_place_goes_on_and_ends_equal() {
             &expected[&b"large"[..]].kind,
         ) && (stat.mtime(), stat.mtime_nsec()) == expected[&b"large"[..]].mtime
         {
-            let now = fs::read(root.join("large")).unwrap();
-            assert_eq!(now.len() as u64, *len);
+            let content = fs::read(root.join("large")).unwrap();
+            assert_eq!(content.len() as u64, *len);
             assert!(
-                blake3::hash(&now).as_bytes() == hash,
+                blake3::hash(&content).as_bytes() == hash,
                 "round {round}: a half-written file looks finished"
             );
         }
@@ -124,16 +124,16 @@ fn a_killed_restore_in_place_goes_on_and_ends_equal() {
         .json();
     tree::assert_same("resumed", expected, &tree::read(&root));
     eprintln!(
-        "{killed} restores were killed; the last one found {} bytes",
+        "{killed} restores were killed; the last one reused {} bytes",
         report["bytes_kept"]
     );
-    // Run once more: everything is there, and nothing is fetched.
+    // In one more run, everything is already in place and nothing is fetched.
     let report = cluster
         .ctl(arguments(&id, &to, &["--in-place", "-o", "json"]))
         .ok()
         .json();
     assert_eq!(report["bytes_kept"], report["bytes"]);
-    // A target in use says what helps.
+    // A non-empty target is refused, with a hint to use `--in-place`.
     let refused = cluster.ctl(arguments(&id, &to, &[])).expect_code(11);
     assert!(refused.stderr.contains("--in-place"), "{}", refused.stderr);
 }
@@ -155,13 +155,13 @@ fn the_preview_of_delete_is_its_effect() {
     fs::write(to.join("beside"), "not restored").unwrap();
     let paths = |tree: &tree::Tree| tree.keys().cloned().collect::<BTreeSet<_>>();
     let before = paths(&tree::read(&to));
-    let told = |more: &[&str]| {
-        let all: Vec<&str> = ["--in-place", "--delete", "-o", "json"]
+    let removed_paths = |extra_args: &[&str]| {
+        let args: Vec<&str> = ["--in-place", "--delete", "-o", "json"]
             .iter()
-            .chain(more)
+            .chain(extra_args)
             .copied()
             .collect();
-        let json = cluster.ctl(arguments(&id, &to, &all)).ok().json();
+        let json = cluster.ctl(arguments(&id, &to, &args)).ok().json();
         let paths = json["removed_paths"].as_array().unwrap().iter();
         let paths: BTreeSet<Vec<u8>> = paths
             .map(|path| path.as_str().unwrap().trim_matches('/').as_bytes().to_vec())
@@ -169,20 +169,20 @@ fn the_preview_of_delete_is_its_effect() {
         assert_eq!(json["removed"], paths.len());
         paths
     };
-    let preview = told(&["--dry-run"]);
+    let preview = removed_paths(&["--dry-run"]);
     assert_eq!(preview.len(), 5);
     assert_eq!(before, paths(&tree::read(&to)), "the preview changed something");
-    let effect = told(&[]);
+    let effect = removed_paths(&[]);
     assert_eq!(preview, effect);
     let after = paths(&tree::read(&to));
-    let gone: BTreeSet<Vec<u8>> = before.difference(&after).cloned().collect();
-    assert_eq!(gone, effect);
+    let deleted: BTreeSet<Vec<u8>> = before.difference(&after).cloned().collect();
+    assert_eq!(deleted, effect);
     tree::assert_same("with --delete", scenario.expected(&id), &tree::read(&root));
     assert!(outside.join("precious").exists() && to.join("beside").exists());
-    // Neither by accident nor on another host.
+    // `--delete` is refused without `--in-place`, and for a restore on an agent.
     let _ = cluster.ctl(arguments(&id, &to, &["--delete"])).expect_code(2);
-    let there = arguments(&id, &to, &["--delete", "--in-place", "--agent", "web1"]);
-    assert_ne!(cluster.ctl(there).code, 0);
+    let on_agent = arguments(&id, &to, &["--delete", "--in-place", "--agent", "web1"]);
+    assert_ne!(cluster.ctl(on_agent).code, 0);
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn snapshots_are_compared_and_patterns_restored() {
     let cluster = &scenario.cluster;
     let (a, b) = (format!("{SOURCE}@{first}"), format!("{SOURCE}@{second}"));
     let rows = cluster.ctl(["diff", &a, &b, "-o", "json"]).expect_code(4).rows();
-    let told: BTreeSet<(String, String)> = rows
+    let changes: BTreeSet<(String, String)> = rows
         .iter()
         .map(|row| {
             let path = row["path"].as_str().unwrap();
@@ -219,7 +219,7 @@ fn snapshots_are_compared_and_patterns_restored() {
         ("changed", ""),
     ];
     assert_eq!(
-        told,
+        changes,
         expected
             .map(|(change, name)| (change.to_owned(), name.to_owned()))
             .into()
@@ -236,8 +236,8 @@ fn snapshots_are_compared_and_patterns_restored() {
             .keys()
             .all(|name| name.is_empty() || name.ends_with(b".conf"))
     );
-    let nothing = cluster
+    let no_match = cluster
         .ctl(arguments(&second, &to, &["--path", "*.nothing"]))
         .expect_code(10);
-    assert!(nothing.stderr.contains("pattern"), "{}", nothing.stderr);
+    assert!(no_match.stderr.contains("pattern"), "{}", no_match.stderr);
 }

@@ -1,5 +1,5 @@
-//! Invariant 1: a visible snapshot restores bit for bit. Real trees, odd trees, every state of a changing
-//! tree, and parts of one.
+//! Invariant 1: a visible snapshot restores bit for bit. The tests cover real trees, unusual trees, every state of a
+//! changing tree, and partial restores.
 
 use holdfast_integration::{
     dataset::tree::{Maker, Spec},
@@ -18,7 +18,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// Numbers of a source's newest run.
+/// The statistics of a source's newest snapshot.
 fn stats(cluster: &Cluster, source: &str) -> serde_json::Value {
     let rows = cluster.ctl(["get", "snapshots", "-o", "json"]).ok().rows();
     rows.iter()
@@ -59,8 +59,8 @@ fn a_large_tree_of_source_code_goes_in_and_comes_back() {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("source");
     let files = seed::count(20_000, 160_000);
-    let made = Maker::new(Spec { seed, files }).make(&root).unwrap();
-    eprintln!("{} files, {} MB", made.files, made.bytes / 1_000_000);
+    let generated = Maker::new(Spec { seed, files }).make(&root).unwrap();
+    eprintln!("{} files, {} MB", generated.files, generated.bytes / 1_000_000);
     cluster.add_agent("host", &[&root]);
     cluster.apply_source("host/code", &root);
     let before = tree::read(&root);
@@ -76,17 +76,17 @@ fn every_state_of_a_changing_tree_comes_back() {
         scenario.change();
         scenario.backup();
     }
-    // A restart forgets nothing.
+    // All snapshots survive a controller restart.
     scenario.cluster.stop_controller();
     scenario.cluster.start_controller(None);
     scenario.cluster.wait_ready();
     scenario.assert_all_restore();
 }
 
-/// Names, types, modes, times and sizes that break what is not careful.
+/// Creates a tree with unusual names, types, modes, times and sizes.
 fn make_odd_tree(root: &Path) {
     fs::create_dir(root).unwrap();
-    let at = |name: &[u8]| root.join(OsStr::from_bytes(name));
+    let path_of = |name: &[u8]| root.join(OsStr::from_bytes(name));
     for name in [
         &b"plain"[..],
         b" leading and trailing ",
@@ -97,7 +97,7 @@ fn make_odd_tree(root: &Path) {
         "Stra\u{df}e \u{1f30a}".as_bytes(),
         &[b'n'; 255],
     ] {
-        fs::write(at(name), name).unwrap();
+        fs::write(path_of(name), name).unwrap();
     }
     for mode in [0o000, 0o400, 0o4755, 0o2711, 0o1777, 0o777] {
         let path = root.join(format!("mode-{mode:o}"));
@@ -186,7 +186,7 @@ fn an_odd_tree_comes_back_as_it_was() {
         std::os::unix::fs::lchown(root.join("plain"), Some(12_345), Some(54_321)).unwrap();
         std::os::unix::fs::lchown(root.join("link"), Some(1), Some(2)).unwrap();
     } else {
-        // Only root reads a file that nobody may read.
+        // Only root can read a file with mode 0.
         fs::remove_file(root.join("mode-0")).unwrap();
     }
     cluster.add_agent("host", &[&root]);
@@ -246,10 +246,7 @@ fn a_target_that_holds_something_is_left_alone_unless_asked() {
     fs::create_dir(&to).unwrap();
     fs::write(to.join("mine"), b"precious").unwrap();
     let output = scenario.cluster.restore("web1/data", &to);
-    assert_ne!(
-        output.code, 0,
-        "a restore went into a directory that was not empty"
-    );
+    assert_ne!(output.code, 0, "a restore into a non-empty directory succeeded");
     assert_eq!(fs::read_dir(&to).unwrap().count(), 1);
     assert_eq!(fs::read(to.join("mine")).unwrap(), b"precious");
 }

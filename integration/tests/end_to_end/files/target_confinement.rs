@@ -1,4 +1,4 @@
-//! Invariant 8: a restore never writes outside its target, whatever lies in its way.
+//! Invariant 8: a restore never writes outside its target, whatever the target directory contains.
 
 use holdfast_integration::{
     harness::{Options, restored_root},
@@ -15,7 +15,7 @@ use std::{
     thread,
 };
 
-/// Somebody who has an account on the host, and no more.
+/// The UID of an unprivileged user of the host.
 const USER: u32 = 12_345;
 
 #[test]
@@ -33,7 +33,7 @@ fn links_in_the_way_are_not_followed() {
     fs::write(outside.join("target"), b"precious").unwrap();
     let before = tree::read(&outside);
 
-    // Where the snapshot has a directory and a file, the target has links that lead out.
+    // Where the snapshot has a directory and a file, the target has symlinks that point outside it.
     let to = scenario.cluster.dir().join("to");
     let root = restored_root(&to, scenario.root());
     fs::create_dir_all(&root).unwrap();
@@ -61,11 +61,11 @@ fn an_agent_restores_only_where_its_own_file_allows() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("restore_allowed"), 20);
     let id = scenario.backup();
     let forbidden = scenario.cluster.dir().join("forbidden");
-    let what = format!("{SOURCE}@{id}");
+    let selector = format!("{SOURCE}@{id}");
     let restore = |to: &std::path::Path| {
         scenario.cluster.ctl([
             OsStr::new("restore"),
-            OsStr::new(&what),
+            OsStr::new(&selector),
             OsStr::new("--to"),
             to.as_os_str(),
             OsStr::new("--agent"),
@@ -78,8 +78,8 @@ fn an_agent_restores_only_where_its_own_file_allows() {
         "the agent restored where agent.toml does not allow it"
     );
     assert!(!forbidden.exists());
-    let climbing = scenario.cluster.dir().join("agent-restores/../forbidden");
-    assert_ne!(restore(&climbing).code, 0, "the agent restored through `..`");
+    let traversal = scenario.cluster.dir().join("agent-restores/../forbidden");
+    assert_ne!(restore(&traversal).code, 0, "the agent restored through `..`");
     assert!(!forbidden.exists());
     let allowed = scenario.cluster.dir().join("agent-restores/one");
     fs::create_dir_all(allowed.parent().unwrap()).unwrap();
@@ -88,16 +88,17 @@ fn an_agent_restores_only_where_its_own_file_allows() {
     tree::assert_same("on the agent", scenario.expected(&id), &restored);
 }
 
-/// Has directories and links to elsewhere take each other's place, again and again; says how often they did.
+/// Repeatedly exchanges each of `dirs` with a symlink to `outside`, until `stop` is set. Returns the number of
+/// exchanges.
 fn swap(dirs: &[&Path], outside: &Path, stop: &AtomicBool) -> usize {
-    let link = |at: usize| dirs[0].with_extension(format!("link{at}"));
-    for at in 0..dirs.len() {
-        symlink(outside, link(at)).unwrap();
+    let link = |index: usize| dirs[0].with_extension(format!("link{index}"));
+    for index in 0..dirs.len() {
+        symlink(outside, link(index)).unwrap();
     }
     let mut swapped = 0;
     while !stop.load(Ordering::Relaxed) {
-        for (at, dir) in dirs.iter().enumerate() {
-            let swap = || rustix::fs::renameat_with(CWD, *dir, CWD, link(at), RenameFlags::EXCHANGE);
+        for (index, dir) in dirs.iter().enumerate() {
+            let swap = || rustix::fs::renameat_with(CWD, *dir, CWD, link(index), RenameFlags::EXCHANGE);
             if swap().is_ok() {
                 swapped += 1;
                 thread::yield_now();
@@ -114,7 +115,7 @@ fn whoever_owns_a_directory_above_the_target_leads_no_agent_elsewhere() {
     let id = scenario.backup();
     let home = scenario.cluster.dir().join("home");
     let outside = scenario.cluster.dir().join("outside");
-    let (back, parent, target) = (
+    let (allowed_dir, parent, target) = (
         home.join("back"),
         home.join("back/parent"),
         home.join("back/parent/target"),
@@ -124,27 +125,30 @@ fn whoever_owns_a_directory_above_the_target_leads_no_agent_elsewhere() {
         fs::create_dir_all(outside.join(dir)).unwrap();
     }
     if chown(&home, Some(USER), Some(USER)).is_err() {
-        eprintln!("only root restores for others");
+        eprintln!("skipped: this test needs root");
         return;
     }
     scenario.cluster.kill_agent("web1");
     let path = &scenario.cluster.agent("web1").config;
     let mut config: toml::Table = fs::read_to_string(path).unwrap().parse().unwrap();
-    config.insert("restore_targets".into(), vec![back.to_str().unwrap()].into());
+    config.insert(
+        "restore_targets".into(),
+        vec![allowed_dir.to_str().unwrap()].into(),
+    );
     fs::write(path, toml::to_string(&config).unwrap()).unwrap();
     scenario.cluster.start_agent("web1", None);
     scenario.cluster.wait_connected("web1");
 
     let before = tree::read(&outside);
-    let what = format!("{SOURCE}@{id}");
+    let selector = format!("{SOURCE}@{id}");
     let to = target.to_str().unwrap();
     let restore = || {
-        let args = ["restore", &what, "--agent", "web1", "--to", to, "--in-place"];
+        let args = ["restore", &selector, "--agent", "web1", "--to", to, "--in-place"];
         scenario.cluster.ctl(args)
     };
     let stop = AtomicBool::new(false);
     let swapped = thread::scope(|scope| {
-        let swapping = scope.spawn(|| swap(&[&back, &parent, &target], &outside, &stop));
+        let swapping = scope.spawn(|| swap(&[&allowed_dir, &parent, &target], &outside, &stop));
         for _ in 0..12 {
             let _ = restore();
         }
@@ -155,5 +159,5 @@ fn whoever_owns_a_directory_above_the_target_leads_no_agent_elsewhere() {
     assert_eq!(before, tree::read(&outside), "the agent wrote outside");
     let _ = restore().ok();
     let restored = tree::read(&restored_root(&target, scenario.root()));
-    tree::assert_same("after it", scenario.expected(&id), &restored);
+    tree::assert_same("after the swaps", scenario.expected(&id), &restored);
 }

@@ -1,4 +1,4 @@
-//! The pages in `docs/reference/` match the programs. `HOLDFAST_BLESS=1` rewrites their generated parts.
+//! Checks that the pages in `docs/reference/` match the programs. `HOLDFAST_BLESS=1` rewrites their generated parts.
 
 mod commands;
 mod settings;
@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The text above this line of a page is written by hand.
+/// The line that separates a page's introduction from its generated part.
 const MARKER: &str = "<!-- The rest of this page is generated; see CONTRIBUTING.md. -->\n";
 
 fn page(name: &str) -> PathBuf {
@@ -77,17 +77,17 @@ fn exit_codes_are_current() {
 /// Some metrics appear only with a PostgreSQL source, a schedule, a secondary store, a drill or a finished job.
 #[test]
 fn metrics_are_current() {
-    let mut world = Archiving::start("");
+    let mut fixture = Archiving::start("");
     let (controller, agent) = (free_port(), free_port());
     let listening = |text: String, port: u16| {
         let section = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{port}\"\n");
         text.replace("[telemetry]\n", &section)
     };
-    let scratch = world.path("scratch");
-    world.reconfigure(|text| format!("scratch = {scratch:?}\n{}", listening(text, agent)));
-    let copy = world.cluster.dir().join("copy");
+    let scratch = fixture.path("scratch");
+    fixture.reconfigure(|text| format!("scratch = {scratch:?}\n{}", listening(text, agent)));
+    let copy = fixture.cluster.dir().join("copy");
     fs::create_dir(&copy).unwrap();
-    let cluster = &mut world.cluster;
+    let cluster = &mut fixture.cluster;
     cluster.apply(&format!(
         "kind: Store\nname: copy\nsite: standby\nlocation: {}\n",
         copy.display()
@@ -100,7 +100,7 @@ fn metrics_are_current() {
     );
     // The restore succeeds and is measured, but the real target is not allowed.
     let _ = cluster.ctl(["plan", "drill", "shop"]).expect_code(1);
-    // Its follower fails, which is enough for a sample of each metric.
+    // This source's stream follower fails, which still produces a sample of each metric.
     cluster.apply_redis("db1/cache", "continuous: true");
     let config = cluster.controller_config();
     fs::write(

@@ -1,6 +1,7 @@
-//! Scripts that were written for a release go on working: its commands, arguments and the fields of its JSON are all there.
+//! Tests backward compatibility for scripts: every released command, argument and JSON field still exists.
 //!
-//! `released/` has a line for each. HOLDFAST_BLESS=1 adds what is new, as is done for a release; it removes nothing.
+//! `released/` has one line for each. `HOLDFAST_BLESS=1` adds the new ones, as is done for a release, and removes
+//! nothing.
 
 use holdfast_integration::{
     harness::{Binaries, Options, Output},
@@ -21,8 +22,8 @@ fn recorded(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// Every recorded line must be among what there is now.
-fn assert_all_there(name: &str, now: &BTreeSet<String>) {
+/// Asserts that every line recorded in `released/NAME` is in `current`.
+fn assert_all_there(name: &str, current: &BTreeSet<String>) {
     let path = recorded(name);
     let mut released: BTreeSet<String> = fs::read_to_string(&path)
         .unwrap_or_default()
@@ -30,16 +31,20 @@ fn assert_all_there(name: &str, now: &BTreeSet<String>) {
         .map(str::to_owned)
         .collect();
     if std::env::var_os("HOLDFAST_BLESS").is_some() {
-        released.extend(now.iter().cloned());
+        released.extend(current.iter().cloned());
         let lines: Vec<&str> = released.iter().map(String::as_str).collect();
         fs::write(&path, lines.join("\n") + "\n").unwrap();
     }
-    assert!(released.len() > 50, "{} is not what was released", path.display());
-    let gone: Vec<&String> = released.difference(now).collect();
-    assert!(gone.is_empty(), "gone since the release: {gone:#?}");
+    assert!(
+        released.len() > 50,
+        "{} is too short to be the released list",
+        path.display()
+    );
+    let removed: Vec<&String> = released.difference(current).collect();
+    assert!(removed.is_empty(), "removed since the release: {removed:#?}");
 }
 
-/// Commands and arguments as `--help` shows them, of this command and all below it.
+/// Collects the subcommands and arguments that `--help` shows for a command, recursively.
 fn list_command(program: &Path, words: &mut Vec<String>, found: &mut BTreeSet<String>) {
     let mut command = Command::new(program);
     command.args(&*words).arg("--help");
@@ -51,13 +56,15 @@ fn list_command(program: &Path, words: &mut Vec<String>, found: &mut BTreeSet<St
     );
     let name = name.trim_end();
     let mut section = "";
-    let mut below = Vec::new();
+    let mut subcommands = Vec::new();
     for line in help.lines() {
         if let Some(usage) = line.strip_prefix("Usage: ") {
-            let places = usage.split_whitespace().rev();
-            for place in places.take_while(|word| word.starts_with(['<', '[']) && !word.contains("OPTIONS")) {
-                if !place.contains("COMMAND") && !usage.contains(&format!("-- {place}")) {
-                    found.insert(format!("{name}: {place}"));
+            let positionals = usage.split_whitespace().rev();
+            for positional in
+                positionals.take_while(|word| word.starts_with(['<', '[']) && !word.contains("OPTIONS"))
+            {
+                if !positional.contains("COMMAND") && !usage.contains(&format!("-- {positional}")) {
+                    found.insert(format!("{name}: {positional}"));
                 }
             }
         }
@@ -69,7 +76,7 @@ fn list_command(program: &Path, words: &mut Vec<String>, found: &mut BTreeSet<St
         let indent = line.len() - entry.len();
         match section {
             _ if section.to_lowercase().ends_with("commands:") && indent == 2 => {
-                below.extend(entry.split_whitespace().next().map(str::to_owned));
+                subcommands.extend(entry.split_whitespace().next().map(str::to_owned));
             }
             "Options:" if entry.starts_with('-') && indent <= 6 => {
                 let flags = entry.split("  ").next().unwrap_or(entry);
@@ -80,7 +87,7 @@ fn list_command(program: &Path, words: &mut Vec<String>, found: &mut BTreeSet<St
             _ => {}
         }
     }
-    for command in below.into_iter().filter(|command| command != "help") {
+    for command in subcommands.into_iter().filter(|command| command != "help") {
         found.insert(format!("{name} {command}"));
         words.push(command);
         list_command(program, words, found);
@@ -91,26 +98,26 @@ fn list_command(program: &Path, words: &mut Vec<String>, found: &mut BTreeSet<St
 #[test]
 fn every_released_command_and_argument_is_there() {
     let programs = Binaries::find();
-    let mut now = BTreeSet::new();
+    let mut current = BTreeSet::new();
     for program in [programs.ctl(), programs.agent(), programs.controller()] {
-        list_command(&program, &mut Vec::new(), &mut now);
+        list_command(&program, &mut Vec::new(), &mut current);
     }
-    assert_all_there("commands.txt", &now);
+    assert_all_there("commands.txt", &current);
 }
 
-/// The paths of all fields below a value, lists as one.
-fn list_fields(at: &str, value: &Value, found: &mut BTreeSet<String>) {
+/// Collects the paths of all fields below `value`. All items of an array share one path.
+fn list_fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
-                let at = format!("{at}.{name}");
-                found.insert(at.clone());
-                list_fields(&at, value, found);
+                let path = format!("{path}.{name}");
+                found.insert(path.clone());
+                list_fields(&path, value, found);
             }
         }
         Value::Array(items) => {
             for item in items {
-                list_fields(&format!("{at}[]"), item, found);
+                list_fields(&format!("{path}[]"), item, found);
             }
         }
         _ => {}
@@ -126,7 +133,7 @@ fn every_released_field_of_json_is_there() {
     let snapshots = [format!("{SOURCE}@{first}"), format!("{SOURCE}@{second}")];
     let target = scenario.cluster.dir().join("restored");
     let target = target.to_str().unwrap();
-    // With the exit codes that each may end with.
+    // Each command, with its allowed exit codes.
     let calls: &[(&[&str], &[i32])] = &[
         (&["get", "agents"], &[0]),
         (&["get", "sources"], &[0]),
@@ -147,7 +154,7 @@ fn every_released_field_of_json_is_there() {
         (&["gc", "--dry-run"], &[0]),
         (&["audit"], &[0]),
     ];
-    let mut now = BTreeSet::new();
+    let mut current = BTreeSet::new();
     for (call, codes) in calls {
         let output = scenario.cluster.ctl(call.iter().chain(&["-o", "json"]));
         assert!(codes.contains(&output.code), "{output:?}");
@@ -161,7 +168,7 @@ fn every_released_field_of_json_is_there() {
         } else {
             &name[..]
         };
-        list_fields(&name.join(" "), &output.json(), &mut now);
+        list_fields(&name.join(" "), &output.json(), &mut current);
     }
-    assert_all_there("json.txt", &now);
+    assert_all_there("json.txt", &current);
 }

@@ -1,4 +1,5 @@
-//! grpcurl (Go's TLS) and Python's grpcio (BoringSSL) use the API with an operator's credentials and no name override.
+//! Tests that grpcurl (Go's TLS) and Python's grpcio (BoringSSL) can use the API with an operator's credentials and
+//! without a TLS name override.
 //!
 //! `HOLDFAST_PYTHON` names an interpreter with grpcio and grpcio-tools; the default is `python3`.
 
@@ -222,7 +223,8 @@ fn check_health_and_reflection(cluster: &Cluster) {
     }
 }
 
-/// `init` issues a certificate without host names, as the releases did, so the first start is also the upgrade.
+/// Checks that the certificate's host names follow the cluster's addresses. `init` issues a certificate without host
+/// names, as earlier releases did, so the first start also tests the upgrade.
 fn check_names_follow_addresses(cluster: &Cluster) {
     let accepts = |host: &str| {
         let options = [&OPERATOR[..], &["-authority", host]].concat();

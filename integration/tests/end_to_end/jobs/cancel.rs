@@ -1,4 +1,4 @@
-//! A cancelled job leaves nothing behind, and the next one works at once.
+//! A cancelled job leaves nothing behind, and the next job can start at once.
 
 use holdfast_integration::{
     harness::{Cluster, Output, entries, restored_root, threads},
@@ -14,7 +14,7 @@ use std::{
 
 const AGENT: &str = "web1";
 const SOURCE: &str = "web1/data";
-/// At this rate what is backed up here takes minutes: every cancel comes in the middle.
+/// At this rate the test data takes minutes to upload, so every cancellation interrupts a running job.
 const SLOW: &str = "{bandwidth: 128KiB/s}";
 
 fn start(test: &str) -> (Cluster, PathBuf) {
@@ -47,7 +47,7 @@ fn files(dir: &Path) -> BTreeSet<PathBuf> {
     found
 }
 
-/// No thread works for a job, and nothing is under way to the store.
+/// Waits until the agent has no job threads and the store has no uploads in progress.
 fn wait_quiet(cluster: &Cluster) {
     let pid = cluster.agent_process(AGENT).pid();
     wait::until("threads and uploads of the cancelled job to end", || {
@@ -57,8 +57,8 @@ fn wait_quiet(cluster: &Cluster) {
 }
 
 fn cancel(cluster: &Cluster, job: &str) {
-    let said = cluster.ctl(["job", "cancel", job]).ok().text();
-    assert_eq!(said.trim(), format!("job {job}: cancelled"));
+    let printed = cluster.ctl(["job", "cancel", job]).ok().text();
+    assert_eq!(printed.trim(), format!("job {job}: cancelled"));
     assert_eq!(cluster.job(job)["state"], "cancelled");
     assert!(
         cluster.job(job)["error"]
@@ -66,7 +66,7 @@ fn cancel(cluster: &Cluster, job: &str) {
             .unwrap()
             .contains("cancelled by admin/")
     );
-    // Once is enough.
+    // A second cancellation is refused.
     let again = cluster.ctl(["job", "cancel", job]).expect_code(11);
     assert!(
         again.stderr.contains("already finished: cancelled"),
@@ -80,8 +80,8 @@ fn a_cancelled_backup_leaves_nothing_and_the_next_one_works() {
     let (cluster, root) = start("job_cancel");
     let _ = cluster.backup(SOURCE).ok();
     let agent_files = files(&cluster.agent(AGENT).state_dir);
-    // All of it is new.
-    #[expect(clippy::disallowed_methods, reason = "a source's owner syncs nothing")]
+    // Change all the data, so that none of it is deduplicated.
+    #[expect(clippy::disallowed_methods, reason = "test data needs no durability")]
     fs::rename(root.join("large"), root.join("other")).unwrap();
     let mut bytes = fs::read(root.join("other")).unwrap();
     bytes.iter_mut().for_each(|byte| *byte ^= 0x5a);
@@ -90,7 +90,7 @@ fn a_cancelled_backup_leaves_nothing_and_the_next_one_works() {
 
     let job = cluster.start_backup(SOURCE);
     let watching = cluster.ctl_beside(&["job", "watch", &job]);
-    wait::until("a pack to be half sent", || {
+    wait::until("an upload to be in progress", || {
         (!cluster.uploads_under_way().is_empty()).then_some(())
     });
     cancel(&cluster, &job);
@@ -104,7 +104,7 @@ fn a_cancelled_backup_leaves_nothing_and_the_next_one_works() {
         .rows()
         .remove(0);
     assert!(source["running_job"].is_null(), "{source:#}");
-    // Refused while any session is open.
+    // Garbage collection is refused while any session is open, so this shows that none is left.
     let _ = cluster.ctl(["gc"]).ok();
     assert_eq!(cluster.snapshots(SOURCE).len(), 1);
 
@@ -121,7 +121,7 @@ fn the_next_backup_may_begin_while_the_cancelled_one_ends() {
     cluster.apply_limits(SOURCE, &root, SLOW);
     for _ in 0..3 {
         let job = cluster.start_backup(SOURCE);
-        wait::until("a pack to be half sent", || {
+        wait::until("an upload to be in progress", || {
             (!cluster.uploads_under_way().is_empty()).then_some(())
         });
         cancel(&cluster, &job);
@@ -136,7 +136,7 @@ fn the_next_backup_may_begin_while_the_cancelled_one_ends() {
 fn a_queued_job_is_cancelled_and_never_begins() {
     let (mut cluster, root) = start("job_cancel_queued");
     cluster.kill_agent(AGENT);
-    wait::until("the controller to miss the agent", || {
+    wait::until("the agent to disconnect", || {
         (!cluster.is_connected(AGENT)).then_some(())
     });
     let job = cluster.start_backup(SOURCE);
@@ -152,29 +152,29 @@ fn a_queued_job_is_cancelled_and_never_begins() {
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
 }
 
-/// A restore that has begun its large file, slow enough to be met in its middle; its job.
+/// Starts a slow restore and waits until it is writing the large file. Returns the running command and the job's ID.
 fn begin_restore(cluster: &Cluster, root: &Path, to: &Path) -> (JoinHandle<Output>, String) {
     let _ = cluster.backup(SOURCE).ok();
     cluster.apply_limits(SOURCE, root, "{bandwidth: 1MiB/s}");
     let restoring = cluster.ctl_beside(&["restore", SOURCE, "--agent", AGENT, "--to", to.to_str().unwrap()]);
     let restored = restored_root(to, root);
-    wait::until("the large file to be begun", || {
-        let mut there = fs::read_dir(&restored).ok()?.flatten();
-        there.find(|entry| entry.metadata().is_ok_and(|stat| stat.len() == 40 << 20))
+    wait::until("the restore to create the large file", || {
+        let mut dir_entries = fs::read_dir(&restored).ok()?.flatten();
+        dir_entries.find(|entry| entry.metadata().is_ok_and(|stat| stat.len() == 40 << 20))
     });
     let jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
     let job = jobs.iter().find(|job| job["kind"] == "restore").unwrap();
     (restoring, job["id"].as_str().unwrap().to_string())
 }
 
-/// Whatever is there is whole, and the large file, which cannot be, is not there.
+/// Asserts that every restored file is complete, and that the interrupted large file is absent.
 fn assert_no_half_file(root: &Path, to: &Path) {
     let restored = restored_root(to, root);
     for path in files(to) {
         let original = root.join(path.strip_prefix(&restored).unwrap());
         assert!(
             original.is_file() && fs::read(&path).unwrap() == fs::read(&original).unwrap(),
-            "{} is not as it was",
+            "{} differs from the original",
             path.display()
         );
     }
@@ -211,7 +211,7 @@ fn an_agent_that_did_not_hear_of_the_cancel_hears_of_it_later() {
     cluster.agent_process(AGENT).suspend();
     cancel(&cluster, &job);
     let _ = restoring.join().unwrap().expect_code(130);
-    // What the controller had to say goes with its process.
+    // Killing the controller discards its undelivered cancellation message.
     cluster.kill_controller();
     cluster.start_controller(None);
     cluster.wait_ready();
@@ -227,11 +227,11 @@ fn jobs_that_are_over_or_unknown_are_told_apart() {
     let (cluster, _) = start("job_cancel_over");
     let job = cluster.start_backup(SOURCE);
     cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
-    let over = cluster.ctl(["job", "cancel", &job]).expect_code(11);
+    let finished = cluster.ctl(["job", "cancel", &job]).expect_code(11);
     assert!(
-        over.stderr.contains("already finished: succeeded"),
+        finished.stderr.contains("already finished: succeeded"),
         "{}",
-        over.stderr
+        finished.stderr
     );
     let unknown = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
     let _ = cluster.ctl(["job", "cancel", unknown]).expect_code(10);

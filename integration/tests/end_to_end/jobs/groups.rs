@@ -1,4 +1,4 @@
-//! Groups are backed up in order, and their runs are restored and retained whole.
+//! A group's members are backed up in order, and each run is restored and retained as a unit.
 
 mod retention;
 
@@ -90,8 +90,8 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
 
     // Each member starts after its predecessor has finished.
     let mut times = Vec::new();
-    for (at, source) in members.into_iter().enumerate() {
-        let line = format!("get snapshots {} -o json", snapshot_of(&second, at));
+    for (index, source) in members.into_iter().enumerate() {
+        let line = format!("get snapshots {} -o json", snapshot_of(&second, index));
         let snapshot = ctl(cluster, &line).ok().rows().remove(0);
         assert_eq!(snapshot["source"], source);
         times.extend(["started_at", "finished_at"].map(|field| snapshot[field].as_str().unwrap().to_owned()));
@@ -138,7 +138,7 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
     )
     .expect_code(10);
 
-    // A failed member leaves no good run, and does not keep the next member from its backup.
+    // A failed member makes the run fail, but the next member is still backed up.
     fs::remove_dir_all(root_of(cluster, "app1/uploads")).unwrap();
     let failed = back_up().expect_code(3).json();
     assert_eq!(failed["state"], "failed", "{failed}");
@@ -203,7 +203,7 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
     let _ = apply(&cluster, "apply", &group.replace(", web1/b", "")).expect_code(14);
     let _ = ctl(&cluster, "delete group shop").expect_code(14);
 
-    // This also writes a current copy of the catalog.
+    // This also writes a current catalog backup.
     let _ = ctl(&cluster, "doctor");
     let old_kit = found_anew(&mut cluster);
     for _ in 0..2 {

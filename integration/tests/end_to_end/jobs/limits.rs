@@ -1,5 +1,5 @@
-//! Limits of a source hold while its job runs, change with `apply`, and are shown as they were read back. What a
-//! rate amounts to in bytes per second is measured by `holdfast-limits`, not here.
+//! A source's limits apply while its job runs, change with `apply`, and are reported with the values that are actually
+//! in effect. The resulting bytes per second are measured by `holdfast-limits`, not here.
 
 use holdfast_core::limits::{PACK_TARGET, UPLOADS_IN_FLIGHT};
 use holdfast_integration::{
@@ -17,12 +17,12 @@ use std::{
 const AGENT: &str = "web1";
 const SOURCE: &str = "web1/data";
 const WORKERS: usize = 2;
-/// Workers, and those that send what they fill.
+/// The worker threads plus the upload threads.
 const THREADS: usize = WORKERS + UPLOADS_IN_FLIGHT;
-/// The slowest rate there is: at it, what the tests back up would take hours.
+/// The minimum rate. At this rate the test data would take hours.
 const CRAWL: &str = "1KiB/s";
 
-/// A cluster with a connected agent and a source of some MiB that do not compress.
+/// Starts a cluster with a joined agent, and writes some MiB of incompressible data for it. The agent is not started.
 fn start(test: &str) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start_with(Options {
         pipeline: vec![("workers".into(), WORKERS as i64)],
@@ -36,7 +36,7 @@ fn start(test: &str) -> (Cluster, PathBuf) {
         rng.fill(&mut bytes);
         fs::write(root.join(name), bytes).unwrap();
     };
-    // More than may be under way and filled: workers are there until something was sent.
+    // More than fits in the packs being uploaded and filled, so the workers stay alive until an upload finishes.
     write("large", (UPLOADS_IN_FLIGHT + 2) * PACK_TARGET);
     (0..50).for_each(|n| write(&format!("small/{n}"), 10_000));
     cluster.join_agent(AGENT, &[&root]);
@@ -47,7 +47,7 @@ fn threads_of(pid: u32) -> Vec<Thread> {
     [threads(pid, "backup-"), threads(pid, "send-")].concat()
 }
 
-/// What the kernel says of a thread's I/O class, by a tool that is not ours.
+/// A thread's I/O class as `ionice` reports it, independently of the product.
 fn io_class(thread: &Thread) -> String {
     let output = Command::new("ionice")
         .args(["-p", &thread.id.to_string()])
@@ -77,14 +77,14 @@ fn has_cap_sys_nice() -> bool {
     u64::from_str_radix(caps.trim(), 16).unwrap() >> 23 & 1 == 1
 }
 
-fn warns(job: &Value, of: &str) -> bool {
+fn warns(job: &Value, text: &str) -> bool {
     let warnings = job["limits"]["warnings"].as_array().unwrap();
     warnings
         .iter()
-        .any(|warning| warning.as_str().unwrap().contains(of))
+        .any(|warning| warning.as_str().unwrap().contains(text))
 }
 
-/// Lifts all limits: the run ends, and its snapshot is good.
+/// Removes all limits, waits for the job to succeed and checks its snapshot. Returns the finished job.
 fn lift_and_end(cluster: &Cluster, root: &Path, job: &str) -> Value {
     cluster.apply_source(SOURCE, root);
     let ended = cluster.wait_for_job(job, "succeeded", |job| job["state"] == "succeeded");
@@ -104,7 +104,7 @@ fn limits_of_a_running_job_change_with_apply_and_are_read_back() {
     );
     let pid = cluster.agent_process(AGENT).pid();
     let job = cluster.start_backup(SOURCE);
-    let running = cluster.wait_for_job(&job, "at work", |job| job["limits"]["threads"] == THREADS);
+    let running = cluster.wait_for_job(&job, "running", |job| job["limits"]["threads"] == THREADS);
     let limits = &running["limits"];
     assert_eq!(
         (&limits["bandwidth"], &limits["read_rate"]),
@@ -136,7 +136,7 @@ fn limits_of_a_running_job_change_with_apply_and_are_read_back() {
         &root,
         &format!("{{bandwidth: {CRAWL}, cpu_weight: 100, io_class: none}}"),
     );
-    let changed = cluster.wait_for_job(&job, "as before", |job| job["limits"]["io_class"] == "none");
+    let changed = cluster.wait_for_job(&job, "reset", |job| job["limits"]["io_class"] == "none");
     assert_eq!(changed["limits"]["bandwidth"], 1024);
     if has_cap_sys_nice() {
         assert_eq!(
@@ -151,7 +151,7 @@ fn limits_of_a_running_job_change_with_apply_and_are_read_back() {
     assert_eq!(
         ended["limits"]["bandwidth"],
         Value::Null,
-        "shown after the end too"
+        "the limits are still reported after the job has finished"
     );
 }
 
@@ -189,7 +189,7 @@ fn threads_that_may_not_be_raised_are_reported() {
 
     cluster.apply_limits(SOURCE, &root, &format!("{{bandwidth: {CRAWL}, cpu_weight: 11}}"));
     let job = cluster.start_backup(SOURCE);
-    cluster.wait_for_job(&job, "at work", |job| {
+    cluster.wait_for_job(&job, "running", |job| {
         job["limits"]["threads"] == THREADS && job["limits"]["nice"] == 10
     });
     let watching = cluster.ctl_beside(&["job", "watch", &job]);
@@ -197,7 +197,7 @@ fn threads_that_may_not_be_raised_are_reported() {
     let refused = cluster.wait_for_job(&job, "refused", |job| warns(job, "CAP_SYS_NICE"));
     assert_eq!(
         refused["limits"]["nice"], 10,
-        "shown as it is, not as it was asked for"
+        "the actual value is reported, not the requested one"
     );
     let ended = lift_and_end(&cluster, &root, &job);
     assert!(warns(&ended, "nice 10"), "{ended:#}");
@@ -210,7 +210,7 @@ fn threads_that_may_not_be_raised_are_reported() {
 fn bad_limits_are_refused_before_anything_changes() {
     let (cluster, root) = start("limits_hold_bad");
     let file = cluster.dir().join("bad.yaml");
-    for (limits, why) in [
+    for (limits, reason) in [
         ("{bandwidth: 0}", "omit it"),
         ("{bandwidth: 10Mb/s}", "not a unit"),
         ("{cpu_weight: 101}", "from 1 to 100"),
@@ -222,7 +222,7 @@ fn bad_limits_are_refused_before_anything_changes() {
         let output = cluster
             .ctl(["apply", "-f", file.to_str().unwrap()])
             .expect_code(2);
-        assert!(output.stderr.contains(why), "{limits}: {}", output.stderr);
+        assert!(output.stderr.contains(reason), "{limits}: {}", output.stderr);
     }
     let sources = cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
     assert!(sources.is_empty());

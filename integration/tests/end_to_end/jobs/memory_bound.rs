@@ -1,4 +1,4 @@
-//! Invariant 12: memory stays within its configured bound, whatever the data.
+//! Invariant 12: memory use stays within its configured bound for any data.
 
 use holdfast_integration::{
     dataset::{
@@ -14,14 +14,14 @@ use std::{
     process::Stdio,
 };
 
-/// What an agent may take, whatever it backs up: the design's budget.
+/// The agent's memory budget, regardless of the data that it backs up.
 const AGENT_MAX: u64 = 128 << 20;
-/// A controller's with one agent: packs in flight, windows, caches of catalog and index.
+/// The budget of a controller with one agent: packs in flight, windows, and the catalog and index caches.
 const CONTROLLER_MAX: u64 = 256 << 20;
-/// The command line's while it restores: content that is on its way, 64 MiB, and what holds it.
+/// The budget of `holdfastctl` during a restore: 64 MiB of content in flight, plus overhead.
 const RESTORE_MAX: u64 = 256 << 20;
 
-/// The peak of a process, reset by [`reset`].
+/// The peak resident memory of `process` since the last [`reset_peak`].
 pub fn peak(process: &Process) -> u64 {
     peak_of(process.pid()).unwrap()
 }
@@ -46,7 +46,7 @@ pub fn reset(process: &Process) {
     fs::write(format!("/proc/{}/clear_refs", process.pid()), "5").unwrap();
 }
 
-/// Backs up and looks at the peaks meanwhile.
+/// Runs a backup and checks the peak memory of the agent and the controller.
 fn back_up(cluster: &Cluster, run: &str) {
     reset(cluster.agent_process("host"));
     reset(cluster.controller());
@@ -63,35 +63,38 @@ fn check(cluster: &Cluster, run: &str) {
     );
     assert!(
         agent <= agent_limit(cluster.agent_process("host")),
-        "the agent took {} MiB in the {run} run",
+        "the agent used {} MiB in the {run} run",
         agent >> 20
     );
     assert!(
         controller <= CONTROLLER_MAX,
-        "the controller took {} MiB in the {run} run",
+        "the controller used {} MiB in the {run} run",
         controller >> 20
     );
 }
 
-/// Restores with further arguments and looks at the peak of the command line, too.
-fn restore(cluster: &Cluster, to: &Path, more: &[&str]) {
+/// Restores with `extra_args`, and also checks the peak memory of `holdfastctl`.
+fn restore(cluster: &Cluster, to: &Path, extra_args: &[&str]) {
     reset(cluster.controller());
     let mut command = cluster.command(&cluster.binaries().ctl());
-    command.args(["restore", "host/all", "--to"]).arg(to).args(more);
+    command
+        .args(["restore", "host/all", "--to"])
+        .arg(to)
+        .args(extra_args);
     command.stdout(Stdio::null());
     let mut child = command.spawn().unwrap();
-    let mut most = 0;
-    // The last look is a little before the end: peaks only grow, so it misses little.
+    let mut ctl_peak = 0;
+    // The last sample is taken shortly before the process exits. The peak only grows, so little is missed.
     let status = loop {
         if let Some(status) = child.try_wait().unwrap() {
             break status;
         }
-        most = most.max(peak_of(child.id()).unwrap_or(0));
+        ctl_peak = ctl_peak.max(peak_of(child.id()).unwrap_or(0));
         wait::pause();
     };
-    println!("restore {more:?}: command line {} MiB", most >> 20);
+    println!("restore {extra_args:?}: command line {} MiB", ctl_peak >> 20);
     assert!(status.success());
-    assert!(most <= RESTORE_MAX, "the restore took {} MiB", most >> 20);
+    assert!(ctl_peak <= RESTORE_MAX, "the restore used {} MiB", ctl_peak >> 20);
     check(cluster, "restore");
 }
 
@@ -123,7 +126,7 @@ fn large_files_and_many_files_stay_within_the_bound() {
 #[test]
 fn very_many_files_stay_within_the_bound() {
     let mut cluster = Cluster::start_with(Options {
-        // Not a line for each directory.
+        // Avoid one log line per directory.
         log: Some("info".into()),
         ..Options::default()
     });

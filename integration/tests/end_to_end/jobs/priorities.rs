@@ -1,4 +1,4 @@
-//! Priorities decide which backups start, and an adaptive interval follows the change rate.
+//! Tests that priorities decide which backups start, and that an adaptive interval follows the change rate.
 
 use crate::sources::commands::{self, random_bytes};
 use holdfast_integration::{
@@ -64,7 +64,7 @@ impl Scene {
         });
     }
 
-    /// The IDs of the jobs in one of these states whose source's name starts with `prefix`.
+    /// The IDs of the jobs that are in one of `states` and whose source name starts with `prefix`.
     fn jobs(&self, prefix: &str, states: &[&str]) -> Vec<String> {
         let text = |job: &Value, key: &str| job[key].as_str().unwrap().to_owned();
         let jobs = self.rows("jobs").into_iter().filter(|job| {
@@ -91,17 +91,17 @@ fn urgent_backups_start_first_low_ones_keep_a_share_and_restores_do_not_wait() {
             ));
         }
     }
-    let mut scene = Scene::start(&sections);
-    scene.apply_files("none");
-    let _ = scene.cluster.backup(SOURCE).ok();
-    // At 08:00, no run is due before the clock is advanced.
-    scene.pass((DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY);
-    scene.cluster.wait_connected(commands::AGENT);
-    scene.cluster.apply(&documents.join("---\n"));
-    scene.pass(DAY);
+    let mut fixture = Scene::start(&sections);
+    fixture.apply_files("none");
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    // Move the clock to 08:00, so that no backup is due until it is advanced again.
+    fixture.pass((DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY);
+    fixture.cluster.wait_connected(commands::AGENT);
+    fixture.cluster.apply(&documents.join("---\n"));
+    fixture.pass(DAY);
 
-    let active = |class: &str| scene.jobs(&format!("db1/{class}"), &["queued", "offered", "running"]);
-    let running = |class: &str| scene.jobs(&format!("db1/{class}"), &["running"]);
+    let active = |class: &str| fixture.jobs(&format!("db1/{class}"), &["queued", "offered", "running"]);
+    let running = |class: &str| fixture.jobs(&format!("db1/{class}"), &["running"]);
     wait::until("the cluster's and the agent's slots to fill", || {
         (active("").len() == 32 && running("").len() == 16).then_some(())
     });
@@ -113,7 +113,7 @@ fn urgent_backups_start_first_low_ones_keep_a_share_and_restores_do_not_wait() {
         (running("high").len() == 2).then_some(())
     });
 
-    let target = scene.cluster.dir().join("agent-restores/new");
+    let target = fixture.cluster.dir().join("agent-restores/new");
     fs::create_dir_all(target.parent().unwrap()).unwrap();
     let restore = [
         "restore",
@@ -123,68 +123,80 @@ fn urgent_backups_start_first_low_ones_keep_a_share_and_restores_do_not_wait() {
         "--to",
         target.to_str().unwrap(),
     ];
-    let _ = scene.cluster.ctl(restore).ok();
-    let restored = restored_root(&target, &scene.cluster.dir().join("files"));
+    let _ = fixture.cluster.ctl(restore).ok();
+    let restored = restored_root(&target, &fixture.cluster.dir().join("files"));
     assert_eq!(fs::read_to_string(restored.join("note")).unwrap(), "text");
 
     // The slots that become free go to P2, although older P1 jobs are queued.
     for job in running("bulk").iter().take(2) {
-        let _ = scene.cluster.ctl(["job", "cancel", job]).ok();
+        let _ = fixture.cluster.ctl(["job", "cancel", job]).ok();
     }
     wait::until("the share of P2", || {
         (running("low").len() == 2 && running("bulk").len() == 12).then_some(())
     });
-    let shown = scene.cluster.ctl(["get", "schedule", "db1/high0", "-o", "json"]);
+    let shown = fixture
+        .cluster
+        .ctl(["get", "schedule", "db1/high0", "-o", "json"]);
     assert_eq!(shown.ok().rows()[0]["priority"], "P0");
 }
 
 #[test]
 fn the_interval_and_the_deadline_follow_the_change_rate() {
-    let mut scene = Scene::start("");
+    let mut fixture = Scene::start("");
     let policy = "kind: Policy\nname: adaptive\nadaptive: {min: 1h, max: 8h, target: 256KiB}\n";
-    scene.cluster.apply(policy);
-    scene.apply_files("adaptive");
-    let explains = |scene: &Scene, part: &str| {
-        let table = scene.cluster.ctl(["get", "schedule"]).ok().text();
+    fixture.cluster.apply(policy);
+    fixture.apply_files("adaptive");
+    let assert_explains = |fixture: &Scene, part: &str| {
+        let table = fixture.cluster.ctl(["get", "schedule"]).ok().text();
         assert!(table.contains(part), "{table}");
     };
-    explains(&scene, "every 1h (the minimum): the change rate is not known yet");
+    assert_explains(
+        &fixture,
+        "every 1h (the minimum): the change rate is not known yet",
+    );
 
     let mut intervals = vec![HOUR];
     for round in 0..4 {
-        intervals.push(scene.pass_until_backup(intervals[round]));
+        intervals.push(fixture.pass_until_backup(intervals[round]));
     }
     let hours: Vec<u64> = intervals.iter().map(|interval| interval / HOUR).collect();
     assert_eq!(hours, [1, 1, 2, 6, 8]);
-    explains(&scene, "every 8h (the maximum): recent backups found no new data");
+    assert_explains(
+        &fixture,
+        "every 8h (the maximum): recent backups found no new data",
+    );
 
-    // Long after the minimum, nothing is due or overdue.
-    scene.pass(7 * HOUR);
-    scene.wait_for_protection("protected");
-    assert_eq!(scene.cluster.snapshots(SOURCE).len(), 4);
+    // Long after the minimum interval, nothing is due or overdue.
+    fixture.pass(7 * HOUR);
+    fixture.wait_for_protection("protected");
+    assert_eq!(fixture.cluster.snapshots(SOURCE).len(), 4);
 
-    // Three times the target in 8 hours.
-    fs::write(scene.cluster.dir().join("files/new"), random_bytes(1, 768 << 10)).unwrap();
-    let interval = scene.pass_until_backup(HOUR);
+    // Change three times the target amount within 8 hours.
+    fs::write(
+        fixture.cluster.dir().join("files/new"),
+        random_bytes(1, 768 << 10),
+    )
+    .unwrap();
+    let interval = fixture.pass_until_backup(HOUR);
     assert_eq!(interval / HOUR, 2);
-    explains(&scene, "changes per hour, and the target is 256");
+    assert_explains(&fixture, "changes per hour, and the target is 256");
 
-    let before = scene.schedule();
-    scene.cluster.kill_agent(commands::AGENT);
-    scene.cluster.stop_controller();
-    scene.cluster.start_controller(None);
-    scene.cluster.wait_ready();
-    assert_eq!(scene.schedule(), before);
+    let before = fixture.schedule();
+    fixture.cluster.kill_agent(commands::AGENT);
+    fixture.cluster.stop_controller();
+    fixture.cluster.start_controller(None);
+    fixture.cluster.wait_ready();
+    assert_eq!(fixture.schedule(), before);
 
-    // Long before the maximum, the source is overdue.
-    scene.pass(4 * HOUR);
-    scene.wait_for_protection("at-risk");
-    let status = scene.cluster.ctl(["status"]).text();
+    // The source becomes overdue long before the maximum interval.
+    fixture.pass(4 * HOUR);
+    fixture.wait_for_protection("at-risk");
+    let status = fixture.cluster.ctl(["status"]).text();
     assert!(
         status.contains("its last restorable backup is 4 h old"),
         "{status}"
     );
-    scene.cluster.start_agent(commands::AGENT, None);
-    scene.wait_for_protection("protected");
-    assert_eq!(scene.cluster.snapshots(SOURCE).len(), 6);
+    fixture.cluster.start_agent(commands::AGENT, None);
+    fixture.wait_for_protection("protected");
+    assert_eq!(fixture.cluster.snapshots(SOURCE).len(), 6);
 }

@@ -1,5 +1,5 @@
-//! Backups begin by themselves, and old ones go: as the policy says, also when the controller or the host was off. The programs' clock
-//! follows a file, so that nights take a moment.
+//! Scheduled backups and retention follow the policy without an operator, even after the controller or the host was
+//! down. The programs read a clock offset from a file, so that a night passes in a moment.
 
 use holdfast_integration::{
     harness::{Cluster, Options, Receiver, source_document},
@@ -8,13 +8,14 @@ use holdfast_integration::{
 use serde_json::Value;
 use std::{fs, path::PathBuf, time::Duration};
 
-/// Names the file, which the programs find in the cluster's directory.
+/// The environment variable that names the clock file, and the file's name in the cluster's directory.
 const CLOCK: (&str, &str) = ("HOLDFAST_TEST_CLOCK", "clock");
 const SOURCE: &str = "web1/data";
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 const NIGHTLY: &str = "kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_zone: UTC\n";
 
+/// A cluster with a nightly policy and an adjustable clock.
 struct Nights {
     cluster: Cluster,
     /// Seconds by which the programs' clock is ahead.
@@ -31,14 +32,14 @@ impl Nights {
         let root = nights.root();
         fs::create_dir_all(&root).unwrap();
         nights.cluster.add_agent("web1", &[&root]);
-        // At eight in the morning, so that no planned run comes between two steps, whenever the test runs.
+        // Start at 08:00, so that no scheduled run falls between two steps, whatever the real time is.
         nights.pass((DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY);
         let source = source_document(SOURCE, &root, &[]) + "policy: nightly\n";
         nights.cluster.apply(&format!("{policy}---\n{source}"));
         nights
     }
 
-    /// Has the controller tell a receiver what is wrong, and call it while nothing is.
+    /// Configures a webhook that receives alerts, and a ping that is sent while there are no problems.
     fn tell(&mut self, receiver: &Receiver) {
         let config = self.cluster.controller_config();
         // Depending on the weekday, the weekly report would keep the controller busy during a clock step.
@@ -62,6 +63,7 @@ impl Nights {
         self.cluster.dir().join("data")
     }
 
+    /// Advances all clocks by `seconds`.
     fn pass(&mut self, seconds: u64) {
         self.ahead += seconds;
         let new = self.cluster.dir().join("clock.new");
@@ -70,7 +72,7 @@ impl Nights {
         self.cluster.wait_connected("web1");
     }
 
-    /// Lets time pass while the controller's date alone is wrong by `step` seconds.
+    /// Advances all clocks by `seconds`, and skews only the controller's by a further `step` seconds.
     fn pass_with_step(&mut self, seconds: u64, step: i64) {
         self.ahead += seconds;
         let new = self.cluster.dir().join("clock.new");
@@ -97,20 +99,21 @@ impl Nights {
             .clone()
     }
 
-    /// The next night with a backup of what there is then.
+    /// Writes `content` to the source, advances one day and waits for the scheduled backup.
     fn night(&mut self, content: &str) {
         let before = self.schedule()["whole_at"].clone();
         fs::write(self.root().join("night"), content).unwrap();
         self.pass(DAY);
-        wait::until("the planned backup", || {
+        wait::until("the scheduled backup", || {
             (self.schedule()["whole_at"] != before).then_some(())
         });
     }
 
-    fn restored(&self, what: &str) -> String {
+    /// The content of the file `night` in the selected snapshot.
+    fn restored(&self, selector: &str) -> String {
         let file = self.root().join("night");
         self.cluster
-            .ctl(["cat", what, file.to_str().unwrap()])
+            .ctl(["cat", selector, file.to_str().unwrap()])
             .ok()
             .text()
     }
@@ -119,16 +122,16 @@ impl Nights {
 #[test]
 fn each_night_is_saved_and_kept_as_the_policy_says() {
     let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{daily: 3, at_least: 2}}\n"));
-    let by_hand = nights.cluster.backup(SOURCE).ok();
-    drop(by_hand);
+    let manual = nights.cluster.backup(SOURCE).ok();
+    drop(manual);
     for night in 1..=6 {
         if night == 4 {
             nights.restart_controller();
         }
         nights.night(&night.to_string());
     }
-    // The one that somebody asked for is not the policy's.
-    wait::until("old snapshots to go", || {
+    // The policy keeps three snapshots. It does not apply to the manual one.
+    wait::until("old snapshots to be deleted", || {
         (nights.snapshots().len() == 4).then_some(())
     });
     let kept: Vec<String> = nights
@@ -144,18 +147,18 @@ fn each_night_is_saved_and_kept_as_the_policy_says() {
             .as_array()
             .unwrap()
             .iter()
-            .all(|fate| fate["goes"] == false),
+            .all(|decision| decision["goes"] == false),
         "{plan:#}"
     );
     let audit = nights.cluster.ctl(["audit"]).ok().text();
     assert!(audit.contains("retention.apply"), "{audit}");
 
-    // What went can be brought back for a week, and is collected by itself after that.
+    // Deleted snapshots can be undeleted for a week. Garbage collection then removes them automatically.
     let deleted = nights.json(&["get", "snapshots", SOURCE, "--include-deleted"]);
     assert_eq!(deleted["items"].as_array().unwrap().len(), 7);
     nights.night("7");
     nights.pass(8 * DAY);
-    wait::until("the collection", || {
+    wait::until("garbage collection", || {
         let tasks = nights.json(&["get", "tasks", "collection"]);
         tasks["items"][0]["done"]
             .as_str()
@@ -176,11 +179,11 @@ fn what_was_missed_is_made_up_for_once_and_failures_are_tried_again() {
     let before = nights.snapshots().len();
     nights.ahead += 5 * DAY;
     fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
-    wait::until("the schedule to say why nothing happens", || {
+    wait::until("the schedule to report the disconnected agent", || {
         let waits_for = nights.schedule()["waits_for"].clone();
         waits_for
             .as_str()
-            .is_some_and(|why| why.contains("not connected"))
+            .is_some_and(|reason| reason.contains("not connected"))
             .then_some(())
     });
     nights.cluster.start_agent("web1", None);
@@ -188,20 +191,22 @@ fn what_was_missed_is_made_up_for_once_and_failures_are_tried_again() {
         (nights.snapshots().len() > before).then_some(())
     });
 
-    // Its directory is gone for a while.
-    let (root, away) = (nights.root(), nights.cluster.dir().join("away"));
-    rustix::fs::rename(&root, &away).unwrap();
+    // The source's directory disappears for a while.
+    let (root, moved) = (nights.root(), nights.cluster.dir().join("away"));
+    rustix::fs::rename(&root, &moved).unwrap();
     nights.pass(DAY);
     wait::until("the run to fail", || {
         (nights.schedule()["failures"] == 1).then_some(())
     });
     assert_eq!(nights.schedule()["is_retry"], true);
-    rustix::fs::rename(&away, &root).unwrap();
-    let made = nights.snapshots().len();
+    rustix::fs::rename(&moved, &root).unwrap();
+    let snapshot_count = nights.snapshots().len();
     nights.pass(HOUR / 4);
-    wait::until("the next try", || (nights.snapshots().len() > made).then_some(()));
+    wait::until("the retry", || {
+        (nights.snapshots().len() > snapshot_count).then_some(())
+    });
     assert_eq!(nights.schedule()["failures"], 0);
-    // One for all nights, and nothing more until the next one.
+    // One backup covers all missed nights, and no other runs before the next night.
     wait::pause_for(Duration::from_secs(3));
     assert_eq!(nights.snapshots().len(), before + 2);
 }
@@ -223,10 +228,10 @@ fn a_source_can_follow_another_one() {
         });
         assert!(after.as_str() > nights.schedule()["whole_at"].as_str());
     }
-    // Once each.
+    // Each backup of the first source triggers exactly one of the second.
     wait::pause_for(Duration::from_secs(2));
-    let made = nights.json(&["get", "snapshots", "web1/later"]);
-    assert_eq!(made["items"].as_array().unwrap().len(), 2);
+    let listed = nights.json(&["get", "snapshots", "web1/later"]);
+    assert_eq!(listed["items"].as_array().unwrap().len(), 2);
 }
 
 #[test]
@@ -245,15 +250,15 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
     nights.cluster.kill_agent("web1");
     nights.ahead += 2 * DAY;
     fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
-    wait::until("status to say it", || {
+    wait::until("status to report the problem", || {
         (nights.cluster.ctl(["status", "--check"]).code == 4).then_some(())
     });
-    // Only what lasts is told.
+    // Only a problem that persists is notified.
     wait::pause_for(Duration::from_secs(3));
     assert_eq!(receiver.news("/ops", "new"), []);
     nights.ahead += HOUR / 3;
     fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
-    wait::until("the message", || {
+    wait::until("the alert", || {
         (!receiver.news("/ops", "new").is_empty()).then_some(())
     });
     let _ = receiver.wait("/ping/fail", 1);
@@ -265,9 +270,9 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
     nights.ahead += HOUR;
     fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
     wait::pause_for(Duration::from_secs(4));
-    let told = receiver.news("/ops", "new");
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].0 == SOURCE && told[0].1.contains("old"), "{told:?}");
+    let alerts = receiver.news("/ops", "new");
+    assert_eq!(alerts.len(), 1, "{alerts:?}");
+    assert!(alerts[0].0 == SOURCE && alerts[0].1.contains("old"), "{alerts:?}");
 
     nights.cluster.start_agent("web1", None);
     wait::until("a backup", || {
@@ -275,9 +280,9 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
     });
     wait::pause_for(Duration::from_secs(3));
     nights.pass(HOUR / 3);
-    let over = [(SOURCE.to_owned(), format!("resolved: {}", told[0].1))];
-    wait::until("the good news", || {
-        (receiver.news("/ops", "solved") == over).then_some(())
+    let resolved = [(SOURCE.to_owned(), format!("resolved: {}", alerts[0].1))];
+    wait::until("the resolution notice", || {
+        (receiver.news("/ops", "solved") == resolved).then_some(())
     });
 }
 
@@ -290,31 +295,31 @@ fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
     for night in ["1", "2", "3"] {
         nights.night(night);
     }
-    let made = nights.cluster.snapshots(SOURCE);
-    let _ = nights.cluster.ctl(["snapshot", "delete", &made[1]]).ok();
-    let is_told = |kind, what: &str| {
+    let snapshot_ids = nights.cluster.snapshots(SOURCE);
+    let _ = nights.cluster.ctl(["snapshot", "delete", &snapshot_ids[1]]).ok();
+    let was_notified = |kind, phrase: &str| {
         receiver
             .news("/ops", kind)
             .iter()
-            .any(|news| news.1.contains(what))
+            .any(|alert| alert.1.contains(phrase))
     };
-    for (step, what) in [
+    for (step, phrase) in [
         (TEN_YEARS, "clock jumped forward"),
         (-TEN_YEARS, "clock jumped back"),
     ] {
-        // A night under that date, in which every duty is due.
+        // Pass a night with the wrong date, on which every duty is due.
         nights.pass_with_step(DAY, step);
-        wait::until("the message about the clock", || {
+        wait::until("the clock alert", || {
             nights.pass_with_step(5, step);
-            is_told("new", what).then_some(())
+            was_notified("new", phrase).then_some(())
         });
-        wait::until("the log to say it", || {
+        wait::until("the log to report the clock jump", || {
             nights
                 .cluster
                 .controller()
                 .lines()
                 .iter()
-                .any(|line| line.contains(what))
+                .any(|line| line.contains(phrase))
                 .then_some(())
         });
         let status = nights.cluster.ctl(["status"]);
@@ -323,18 +328,21 @@ fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
             "{}",
             status.stderr
         );
-        wait::until("the message that it is over", || {
+        wait::until("the resolution notice", || {
             nights.pass_with_step(5, 0);
-            is_told("solved", what).then_some(())
+            was_notified("solved", phrase).then_some(())
         });
         nights.cluster.wait_ready();
     }
     nights.night("4");
-    wait::until("a collection", || {
+    wait::until("garbage collection", || {
         (nights.cluster.ctl(["gc"]).code == 0).then_some(())
     });
-    let _ = nights.cluster.ctl(["snapshot", "undelete", &made[1]]).ok();
-    for (id, night) in made.iter().zip(["3", "2", "1"]) {
+    let _ = nights
+        .cluster
+        .ctl(["snapshot", "undelete", &snapshot_ids[1]])
+        .ok();
+    for (id, night) in snapshot_ids.iter().zip(["3", "2", "1"]) {
         assert_eq!(nights.restored(&format!("{SOURCE}@{id}")), night);
     }
 }
@@ -359,7 +367,7 @@ fn snapshots_of_a_deleted_host_stay_until_the_date_that_is_shown() {
     assert!(nights.json(&["status"])["warnings"].to_string().contains(day));
     let newest = nights.cluster.snapshots(SOURCE).remove(0);
     nights.pass_with_step(4 * DAY, 0);
-    wait::until("its snapshots to go", || {
+    wait::until("the host's snapshots to be deleted", || {
         nights.snapshots().is_empty().then_some(())
     });
     let _ = nights.cluster.ctl(["snapshot", "undelete", &newest]).ok();
@@ -396,7 +404,7 @@ fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
         .unwrap();
     nights.night("1");
     let warnings = |nights: &Nights| nights.json(&["status"])["warnings"].to_string();
-    wait::until("the test without a scratch directory to be told", || {
+    wait::until("the warning about the missing scratch directory", || {
         warnings(&nights).contains("could not be run").then_some(())
     });
     let config = nights.cluster.agent("web1").config.clone();
@@ -406,7 +414,7 @@ fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
     )
     .unwrap();
     nights.cluster.start_agent("web1", None);
-    // Where this test may make a file immutable, the restored one is so too, and has to go all the same.
+    // If this test may make a file immutable, the restored file is immutable too, and must still be cleaned up.
     let locked = fs::File::create(root.join("dir/locked")).unwrap();
     let flags = rustix::fs::ioctl_getflags(&locked).unwrap_or(rustix::fs::IFlags::empty());
     let _ = rustix::fs::ioctl_setflags(&locked, flags | rustix::fs::IFlags::IMMUTABLE);
@@ -415,7 +423,7 @@ fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
     let verdict =
         |nights: &Nights| nights.json(&["get", "sources"])["items"][0]["last_test"]["verdict"].clone();
     assert_eq!(
-        wait::until("the planned test", || Some(verdict(&nights))
+        wait::until("the scheduled test restore", || Some(verdict(&nights))
             .filter(|verdict| !verdict.is_null())),
         "ok"
     );
@@ -458,7 +466,7 @@ fn retention_pauses_after_a_rollback_that_lost_a_hold() {
     assert!(!is_paused(&nights));
     let hold = ["snapshot", "hold", &held, "--reason", "audit"];
     let _ = nights.cluster.ctl(hold).ok();
-    // It waits for the catalog's copy.
+    // `doctor` waits for the catalog backup.
     let _ = nights.cluster.ctl(["doctor"]);
 
     nights.cluster.stop_controller();
@@ -475,7 +483,7 @@ fn retention_pauses_after_a_rollback_that_lost_a_hold() {
     let _ = nights.cluster.ctl(hold).ok();
     assert_eq!(nights.json(&["retention", "resume"])["was_paused"], true);
     nights.restart_controller();
-    wait::until("old snapshots to go", || {
+    wait::until("old snapshots to be deleted", || {
         (nights.snapshots().len() == 2).then_some(())
     });
     assert_eq!(nights.restored(&format!("{SOURCE}@{held}")), "1");

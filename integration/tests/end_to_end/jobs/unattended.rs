@@ -1,6 +1,8 @@
-//! Files and a PostgreSQL server are left alone for weeks, or (HOLDFAST_LONG) for a year: each night is saved, exactly what the policy
-//! wants is left, with the WAL that recoveries need and no more, and the store stays as large as it was. A source that fails for a
-//! week and a store without room are told once, and again when that is over.
+//! Files and a PostgreSQL server are backed up unattended for weeks, or for a year with `HOLDFAST_LONG`.
+//!
+//! Every night has a backup. Exactly the snapshots that the policy selects are retained, with only the WAL that
+//! restores need, and the store stops growing. A source that fails for a week and a full store each cause one alert and
+//! one resolution notice.
 
 use holdfast_integration::{
     bench::measure::stored_bytes,
@@ -14,22 +16,22 @@ use holdfast_integration::{
 use serde_json::Value;
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
-/// Names the file, which the programs find in the cluster's directory.
+/// The environment variable that names the clock file, and the file's name in the cluster's directory.
 const CLOCK: (&str, &str) = ("HOLDFAST_TEST_CLOCK", "clock");
 const FILES: &str = "web1/data";
-/// Its directory is away for a week.
+/// A source whose directory is missing for a week.
 const FAILING: &str = "web1/failing";
 const DAY: u64 = 24 * 3600;
 const POLICY: &str = "kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_zone: UTC\n\
                       keep: {daily: 4, weekly: 2, monthly: 12, at_least: 1, recovery: 3d}\n";
 
-/// A day since 1970, and the month that it belongs to.
+/// The date of a backup, as days since 1970 and as `year * 12 + month`.
 type Night = (u64, u64);
 
 struct Alone {
     archiving: Archiving,
     days: u64,
-    /// Seconds by which the clocks are ahead beside those days.
+    /// The clock offset in seconds, in addition to `days`.
     seconds: u64,
     receiver: Receiver,
 }
@@ -47,7 +49,8 @@ impl Alone {
             receiver.url("/ops")
         );
         fs::write(cluster.controller_config(), config + &channel).unwrap();
-        // From the next six o'clock on: the test's own hours then cross neither midnight nor the schedule.
+        // Start at the next 06:00, so that the test's real running time crosses neither midnight nor the scheduled
+        // time.
         let seconds = (DAY + DAY / 4 - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY;
         fs::write(cluster.dir().join(CLOCK.1), seconds.to_string()).unwrap();
         cluster.start_controller(None);
@@ -80,23 +83,25 @@ impl Alone {
         rustix::fs::rename(&new, self.cluster().dir().join(CLOCK.1)).unwrap();
     }
 
-    /// How often something with that word was told, as `new` or as `solved`.
+    /// Number of notifications of `kind` (`new` or `solved`) that contain `word`.
     fn told(&self, kind: &str, word: &str) -> usize {
-        let news = self.receiver.news("/ops", kind).into_iter();
-        news.filter(|(subject, text)| subject.contains(word) || text.contains(word))
+        let problems = self.receiver.news("/ops", kind).into_iter();
+        problems
+            .filter(|(subject, text)| subject.contains(word) || text.contains(word))
             .count()
     }
 
-    /// Lets minutes pass until it is.
+    /// Advances the clock in small steps until such a notification arrives.
     fn wait_told(&mut self, kind: &str, word: &str) {
-        wait::until(&format!("{word} to be told as {kind}"), || {
+        wait::until(&format!("{word} to be notified as {kind}"), || {
             self.seconds += 5;
             self.set_clock();
             (self.told(kind, word) > 0).then_some(())
         });
     }
 
-    /// The store has less free than its reserve, until people were told.
+    /// Raises the store's reserve above its free space until an alert is sent. Then resets it and waits for the
+    /// resolution notice.
     fn run_out_of_room(&mut self) {
         let path = self.cluster().controller_config();
         let config = fs::read_to_string(&path).unwrap();
@@ -125,15 +130,16 @@ impl Alone {
         self.cluster().dir().join("data")
     }
 
+    /// The time of the source's last complete scheduled backup.
     fn saved_at(&self, source: &str) -> Value {
         self.json(&["get", "schedule", source])["items"][0]["whole_at"].clone()
     }
 
-    /// A day's work, and the night after it.
+    /// Changes the data, advances one day and waits for the nightly backups.
     fn day(&mut self) {
         self.days += 1;
         if self.days.is_multiple_of(330) {
-            // The one thing that a year asks for.
+            // Renewal is the only manual task in a year.
             let kit = self.cluster().kit();
             let _ = self
                 .cluster()
@@ -159,7 +165,7 @@ impl Alone {
         }
     }
 
-    /// Nights of the snapshots that there are, newest first, each with its snapshot.
+    /// The night and ID of each snapshot of `source`, newest first.
     fn snapshots(&self, source: &str) -> Vec<(Night, String)> {
         let all = self.json(&["get", "snapshots", source]);
         let text = |snapshot: &Value, name: &str| snapshot[name].as_str().unwrap().to_owned();
@@ -170,128 +176,133 @@ impl Alone {
     }
 }
 
-/// The night of a date such as 2026-12-23T… (Howard Hinnant's days_from_civil).
+/// Converts a timestamp such as `2026-12-23T…`, using Howard Hinnant's `days_from_civil`.
 fn night_of(date: &str) -> Night {
     let part = |from: usize, to: usize| date[from..to].parse::<u64>().unwrap();
     let (year, month, day) = (part(0, 4), part(5, 7), part(8, 10));
-    let of_month = year * 12 + month;
+    let month_number = year * 12 + month;
     let year = if month <= 2 { year - 1 } else { year };
-    let (era, of_era) = (year / 400, year % 400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let day = era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468;
-    (day, of_month)
+    let (era, year_of_era) = (year / 400, year % 400);
+    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
+    let day = era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468;
+    (day, month_number)
 }
 
-/// What the policy keeps of a snapshot a day: the last four days, and the last one of two weeks and twelve months that are over.
+/// The nights that the policy retains, given one snapshot a day: the last four days, and the last night of each of the
+/// previous two weeks and twelve months.
 fn wanted(nights: &[Night]) -> BTreeSet<Night> {
     let newest = *nights.last().unwrap();
-    // 1970 began on a Thursday.
+    // 1970-01-01 was a Thursday.
     let week = |night: &Night| (night.0 + 3) / 7;
-    let mut wanted: BTreeSet<Night> = nights.iter().rev().take(4).copied().collect();
-    for back in 1..=2 {
-        wanted.extend(
+    let mut retained: BTreeSet<Night> = nights.iter().rev().take(4).copied().collect();
+    for age in 1..=2 {
+        retained.extend(
             nights
                 .iter()
-                .filter(|night| week(night) + back == week(&newest))
+                .filter(|night| week(night) + age == week(&newest))
                 .max(),
         );
     }
-    for back in 1..=12 {
-        wanted.extend(nights.iter().filter(|night| night.1 + back == newest.1).max());
+    for age in 1..=12 {
+        retained.extend(nights.iter().filter(|night| night.1 + age == newest.1).max());
     }
-    wanted
+    retained
 }
 
 #[test]
 fn weeks_without_anybody() {
-    let mut alone = Alone::begin();
-    let store = alone.cluster().store_dir();
-    let (mut made, mut sizes) = (Vec::new(), Vec::new());
+    let mut unattended = Alone::begin();
+    let store = unattended.cluster().store_dir();
+    let (mut nights, mut sizes) = (Vec::new(), Vec::new());
     for _ in 0..seed::count(18, 365) {
-        alone.day();
-        made.push(alone.snapshots(FILES)[0].0);
+        unattended.day();
+        nights.push(unattended.snapshots(FILES)[0].0);
         sizes.push(stored_bytes(&store));
-        let failing = alone.cluster().dir().join("failing");
-        match alone.days {
+        let failing = unattended.cluster().dir().join("failing");
+        match unattended.days {
             2 => fs::remove_dir(failing).unwrap(),
             9 => {
-                alone.wait_told("new", FAILING);
-                assert_eq!(alone.told("solved", FAILING), 0);
+                unattended.wait_told("new", FAILING);
+                assert_eq!(unattended.told("solved", FAILING), 0);
                 fs::create_dir(failing).unwrap();
             }
             12 => {
-                alone.wait_told("solved", FAILING);
-                alone.run_out_of_room();
+                unattended.wait_told("solved", FAILING);
+                unattended.run_out_of_room();
             }
             _ => {}
         }
     }
     for word in [FAILING, "below the reserve"] {
         assert_eq!(
-            ["new", "solved"].map(|kind| alone.told(kind, word)),
+            ["new", "solved"].map(|kind| unattended.told(kind, word)),
             [1, 1],
             "{word}"
         );
     }
-    assert_eq!(alone.told("new", FILES), 0);
+    assert_eq!(unattended.told("new", FILES), 0);
     for source in [FILES, DATABASE] {
-        let left = || {
-            alone
+        let remaining = || {
+            unattended
                 .snapshots(source)
                 .iter()
                 .map(|(night, _)| *night)
                 .collect::<BTreeSet<_>>()
         };
-        wait::until(&format!("old snapshots of {source} to go"), || {
-            (left() == wanted(&made)).then_some(())
+        wait::until(&format!("old snapshots of {source} to be deleted"), || {
+            (remaining() == wanted(&nights)).then_some(())
         });
     }
     // By the test's clock, a WAL file that was waiting during the agent's last report is weeks old.
     wait::until("a status without problems", || {
-        (alone.json(&["status"])["broken"] == 0).then_some(())
+        (unattended.json(&["status"])["broken"] == 0).then_some(())
     });
 
-    // Each one that is left has its day.
-    let first = made[0].0;
-    for ((day, _), id) in alone.snapshots(FILES) {
-        let (to, day) = (alone.cluster().dir().join(&id), day - first + 1);
-        let _ = alone.cluster().restore(&format!("{FILES}@{id}"), &to).ok();
-        let read = |name: &str| fs::read(restored_root(&to, &alone.root()).join(name)).unwrap();
+    // Every retained snapshot has the data of its day.
+    let first = nights[0].0;
+    for ((day, _), id) in unattended.snapshots(FILES) {
+        let (to, day) = (unattended.cluster().dir().join(&id), day - first + 1);
+        let _ = unattended.cluster().restore(&format!("{FILES}@{id}"), &to).ok();
+        let read = |name: &str| fs::read(restored_root(&to, &unattended.root()).join(name)).unwrap();
         assert_eq!(read("day"), day.to_string().as_bytes());
         for day in day.saturating_sub(2).max(1)..=day {
             assert!(read(&format!("only-on-{}", day % 3)) == [day as u8; 100_000]);
         }
     }
-    // WAL of three days stays, and what each backup needs itself, also while it can be brought back.
-    let files = wait::until("old WAL to go", || {
-        let journal = alone.json(&["get", "journal", DATABASE]);
+    // Three days of WAL are retained, plus the WAL that each backup needs, including deleted backups that can still be
+    // undeleted.
+    let files = wait::until("old WAL to be deleted", || {
+        let journal = unattended.json(&["get", "journal", DATABASE]);
         let files = journal["items"].as_array().unwrap().len();
         (files < 100 && !journal.to_string().contains("000000010000000000000001")).then_some(files)
     });
-    println!("{} nights, {files} files of WAL, sizes {sizes:?}", alone.days);
-    let described = alone.json(&["describe", "journal", DATABASE]);
+    println!(
+        "{} nights, {files} files of WAL, sizes {sizes:?}",
+        unattended.days
+    );
+    let described = unattended.json(&["describe", "journal", DATABASE]);
     assert_eq!(described["items"][0]["missing"], serde_json::json!([]));
-    // And the newest state comes back, and that of each backup.
-    let mut restores = vec![(DATABASE.to_owned(), alone.days)];
-    for ((day, _), id) in alone.snapshots(DATABASE) {
+    // The latest state and every retained backup can be restored.
+    let mut restores = vec![(DATABASE.to_owned(), unattended.days)];
+    for ((day, _), id) in unattended.snapshots(DATABASE) {
         restores.push((format!("{DATABASE}@{id}"), day - first + 1));
     }
-    for (number, (what, rows)) in restores.iter().enumerate() {
-        let to = alone.archiving.path(&format!("restored-{number}"));
-        let _ = alone
+    for (number, (selector, rows)) in restores.iter().enumerate() {
+        let to = unattended.archiving.path(&format!("restored-{number}"));
+        let _ = unattended
             .cluster()
-            .ctl(["restore", what, "--to", to.to_str().unwrap()])
+            .ctl(["restore", selector, "--to", to.to_str().unwrap()])
             .ok();
-        let mut server = Server::at(&to, &alone.archiving.path("restored.socket"));
+        let mut server = Server::at(&to, &unattended.archiving.path("restored.socket"));
         server.start();
         assert_eq!(
             server.number("SELECT count(*) FROM nights"),
             *rows as i64,
-            "{what}"
+            "{selector}"
         );
     }
-    let _ = alone.cluster().ctl(["verify", "--read-data"]).ok();
-    // The store grows for as long as the policy keeps more, and then no further.
+    let _ = unattended.cluster().ctl(["verify", "--read-data"]).ok();
+    // The store grows only while the number of retained snapshots does.
     let (middle, end) = (sizes[sizes.len() / 2], sizes[sizes.len() - 1]);
-    assert!(end < middle * 3 / 2, "the store went on growing: {sizes:?}");
+    assert!(end < middle * 3 / 2, "the store kept growing: {sizes:?}");
 }

@@ -102,20 +102,20 @@ fn run(cluster: &Cluster, sources: &[&str], set: impl Fn(State), maintain: impl 
     // A new policy deletes nothing for an hour.
     fs::write(cluster.dir().join("clock.new"), "7200").unwrap();
     rustix::fs::rename(cluster.dir().join("clock.new"), cluster.dir().join(CLOCK.1)).unwrap();
-    let all = |anomaly| -> Vec<String> {
+    let back_up_all = |anomaly| -> Vec<String> {
         sources
             .iter()
             .map(|source| back_up(cluster, source, anomaly))
             .collect()
     };
     set(State::Filled(1));
-    all(None);
+    back_up_all(None);
     maintain();
-    let before_encryption = all(None);
+    let before_encryption = back_up_all(None);
     assert_alerts(cluster, sources, false);
 
     set(State::Encrypted);
-    all(Some("is suspect"));
+    back_up_all(Some("is suspect"));
     // The alarm could be false, so the older snapshot does not overwrite anything unless it is named.
     let target = cluster.dir().join("overwritten");
     let refused = cluster.ctl([
@@ -130,9 +130,9 @@ fn run(cluster: &Cluster, sources: &[&str], set: impl Fn(State), maintain: impl 
         "{refused:?}"
     );
     assert_alerts(cluster, sources, true);
-    // Other data is no recovery, so the alert and the hold remain.
+    // Different ordinary data does not count as a return to normal, so the alert and the hold remain.
     set(State::Filled(2));
-    let before_loss = all(None);
+    let before_loss = back_up_all(None);
     assert_alerts(cluster, sources, true);
     let listing = cluster.ctl(["ls", sources[0]]).ok();
     assert!(
@@ -153,8 +153,8 @@ fn run(cluster: &Cluster, sources: &[&str], set: impl Fn(State), maintain: impl 
     sources.iter().map(empty).for_each(drop);
     let newest: Vec<String> = sources.iter().map(empty).collect();
     assert_alerts(cluster, sources, true);
-    for (at, source) in sources.iter().enumerate() {
-        let retained = [&newest, &before_loss, &before_encryption].map(|ids| ids[at].clone());
+    for (index, source) in sources.iter().enumerate() {
+        let retained = [&newest, &before_loss, &before_encryption].map(|ids| ids[index].clone());
         wait::until(&format!("retention of {source}"), || {
             (cluster.snapshots(source) == retained).then_some(())
         });

@@ -1,4 +1,5 @@
-//! What monitoring reads: each query of the dashboard has an answer in a real Prometheus, and the alerts know only metrics that there are.
+//! Tests the monitoring files: every dashboard query returns data from a real Prometheus, and the alert rules use only
+//! exported metrics.
 
 use holdfast_integration::{
     harness::{Cluster, Process, free_port, source_document},
@@ -22,24 +23,24 @@ fn monitoring(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// The body of an answer.
+/// Sends an HTTP GET request to a local port. Returns the body if the status is 200.
 pub(crate) fn get(port: u16, path: &str) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
     head.contains(" 200 ").then(|| body.to_owned())
 }
 
-/// What Prometheus answers to a query: its values.
+/// Runs a Prometheus query and returns its results.
 fn query(port: u16, expression: &str) -> Vec<Value> {
     let encoded: String = expression.bytes().map(|byte| format!("%{byte:02X}")).collect();
-    let answer = get(port, &format!("/api/v1/query?query={encoded}"));
-    let answer: Value = answer
+    let response = get(port, &format!("/api/v1/query?query={encoded}"));
+    let response: Value = response
         .and_then(|body| serde_json::from_str(&body).ok())
         .unwrap_or_default();
-    answer["data"]["result"].as_array().cloned().unwrap_or_default()
+    response["data"]["result"].as_array().cloned().unwrap_or_default()
 }
 
 fn expressions(dashboard: &Value) -> Vec<String> {
@@ -50,7 +51,7 @@ fn expressions(dashboard: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Names of our metrics in a text.
+/// The names of the Holdfast metrics that occur in `text`.
 fn names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !(c.is_ascii_lowercase() || c == '_'));
     words.filter(|word| word.starts_with("holdfast_")).collect()
@@ -59,10 +60,10 @@ fn names(text: &str) -> BTreeSet<&str> {
 #[test]
 fn dashboard_and_alerts_are_of_metrics_that_there_are() {
     let mut cluster = Cluster::start();
-    let (metrics, server) = (free_port(), free_port());
+    let (metrics_port, prometheus_port) = (free_port(), free_port());
     let config = cluster.controller_config();
     let text = fs::read_to_string(&config).unwrap();
-    let listen = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{metrics}\"\n");
+    let listen = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{metrics_port}\"\n");
     fs::write(&config, text.replace("[telemetry]\n", &listen)).unwrap();
     cluster.stop_controller();
     cluster.start_controller(None);
@@ -74,14 +75,14 @@ fn dashboard_and_alerts_are_of_metrics_that_there_are() {
     cluster.apply(&(source_document(SOURCE, &root, &[]) + "policy: standard\n"));
     let _ = cluster.backup(SOURCE).ok();
 
-    let exported = wait::until("stores and problems among the metrics", || {
-        get(metrics, "/metrics").filter(|body| body.contains("holdfast_store_free_bytes"))
+    let exported = wait::until("store and problem metrics", || {
+        get(metrics_port, "/metrics").filter(|body| body.contains("holdfast_store_free_bytes"))
     });
     let alerts = fs::read_to_string(monitoring("alerts.yaml")).unwrap();
     for name in names(&alerts) {
         assert!(
             exported.contains(&format!("# TYPE {name} gauge")),
-            "{name} is not among:\n{exported}"
+            "{name} is not exported:\n{exported}"
         );
     }
     let tested = Command::new("promtool")
@@ -95,26 +96,26 @@ fn dashboard_and_alerts_are_of_metrics_that_there_are() {
         String::from_utf8_lossy(&tested.stderr)
     );
 
-    let scraped = cluster.dir().join("prometheus.yml");
+    let scrape_config = cluster.dir().join("prometheus.yml");
     let targets = format!(
-        "global: {{scrape_interval: 1s}}\nscrape_configs:\n  - job_name: holdfast\n    static_configs: [{{targets: ['127.0.0.1:{metrics}']}}]\n"
+        "global: {{scrape_interval: 1s}}\nscrape_configs:\n  - job_name: holdfast\n    static_configs: [{{targets: ['127.0.0.1:{metrics_port}']}}]\n"
     );
-    fs::write(&scraped, targets).unwrap();
+    fs::write(&scrape_config, targets).unwrap();
     let mut prometheus = Command::new("prometheus");
     prometheus
-        .arg(format!("--config.file={}", scraped.display()))
+        .arg(format!("--config.file={}", scrape_config.display()))
         .arg(format!(
             "--storage.tsdb.path={}",
             cluster.dir().join("tsdb").display()
         ))
-        .arg(format!("--web.listen-address=127.0.0.1:{server}"));
+        .arg(format!("--web.listen-address=127.0.0.1:{prometheus_port}"));
     let _prometheus = Process::start("prometheus", prometheus, None);
     let dashboard = fs::read_to_string(monitoring("grafana.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
     for expression in expressions(&dashboard) {
-        let answer = wait::until(&format!("an answer to {expression}"), || {
-            Some(query(server, &expression)).filter(|answer| !answer.is_empty())
+        let results = wait::until(&format!("a result for {expression}"), || {
+            Some(query(prometheus_port, &expression)).filter(|results| !results.is_empty())
         });
-        assert!(answer[0]["value"][1].is_string(), "{expression}: {answer:?}");
+        assert!(results[0]["value"][1].is_string(), "{expression}: {results:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! A newly joined host tests its backups unasked, `status` says what is unproven, and channels filter by severity.
+//! Tests that a newly joined host runs test restores automatically, that `status` reports untested sources, and that
+//! notification channels filter by severity.
 
 use holdfast_integration::{
     harness::{Cluster, Options, Receiver, source_document},
@@ -12,7 +13,7 @@ const DAY: u64 = 24 * 3600;
 struct Site {
     cluster: Cluster,
     receiver: Receiver,
-    /// Seconds by which the clocks are ahead.
+    /// Number of seconds by which the test clocks are ahead.
     ahead: Cell<u64>,
 }
 
@@ -74,7 +75,7 @@ impl Site {
         jobs
     }
 
-    /// Advances the clocks until the source has that many tests, and returns the state in which the last one ends.
+    /// Advances the clocks until the source has `count` test restores, and returns the final state of the latest one.
     fn await_test(&self, source: &str, count: usize) -> Value {
         wait::until(&format!("test {count} of {source}"), || {
             let tests = self.tests(source);
@@ -104,27 +105,27 @@ impl Site {
 
 #[test]
 fn new_hosts_test_their_backups_and_report_what_is_unproven() {
-    let site = Site::start();
-    let cluster = &site.cluster;
-    site.define("small", 1000);
+    let fixture = Site::start();
+    let cluster = &fixture.cluster;
+    fixture.define("small", 1000);
     let _ = cluster.backup("web1/small").ok();
-    let status = site.status();
+    let status = fixture.status();
     assert!(
         status.contains("protected, but 1 of 1 source is untested and the only copy is on one disk\n"),
         "{status}"
     );
 
-    assert_eq!(site.await_test("web1/small", 1), "succeeded");
-    let status = site.status();
+    assert_eq!(fixture.await_test("web1/small", 1), "succeeded");
+    let status = fixture.status();
     assert!(
         status.contains("protected and tested, but the only copy is on one disk\n"),
         "{status}"
     );
 
-    site.define("huge", 101 << 30);
+    fixture.define("huge", 101 << 30);
     let _ = cluster.backup("web1/huge").ok();
-    assert_eq!(site.await_test("web1/huge", 1), "cancelled");
-    let status = site.status();
+    assert_eq!(fixture.await_test("web1/huge", 1), "cancelled");
+    let status = fixture.status();
     for expected in [
         "1 of 2 sources is untested",
         "was skipped: the test restore needs",
@@ -133,27 +134,27 @@ fn new_hosts_test_their_backups_and_report_what_is_unproven() {
         assert!(status.contains(expected), "{status}");
     }
 
-    site.define("lost", 1);
+    fixture.define("lost", 1);
     fs::remove_dir_all(cluster.dir().join("data/lost")).unwrap();
     let _ = cluster.backup("web1/lost").expect_code(10);
     wait::until("the alerts", || {
-        site.advance(20);
-        let has = |channel, source| !site.severities(channel, source).is_empty();
+        fixture.advance(20);
+        let has = |channel, source| !fixture.severities(channel, source).is_empty();
         (has("/info", "web1/huge") && has("/default", "web1/lost") && has("/pager", "web1/lost"))
             .then_some(())
     });
-    assert_eq!(site.severities("/info", "web1/huge"), ["info"]);
-    assert_eq!(site.severities("/pager", "web1/lost"), ["critical"]);
-    assert!(site.severities("/default", "web1/huge").is_empty());
+    assert_eq!(fixture.severities("/info", "web1/huge"), ["info"]);
+    assert_eq!(fixture.severities("/pager", "web1/lost"), ["critical"]);
+    assert!(fixture.severities("/default", "web1/huge").is_empty());
     let status = cluster.ctl(["status", "-o", "json"]).ok().json();
     assert_eq!(status["alerts"][0]["severity"], "critical");
     assert_eq!(
-        ["web1/small", "web1/huge"].map(|source| site.tests(source).len()),
+        ["web1/small", "web1/huge"].map(|source| fixture.tests(source).len()),
         [1, 1]
     );
 
-    site.advance(7 * DAY);
-    assert_eq!(site.await_test("web1/small", 2), "succeeded");
+    fixture.advance(7 * DAY);
+    assert_eq!(fixture.await_test("web1/small", 2), "succeeded");
 }
 
 #[test]

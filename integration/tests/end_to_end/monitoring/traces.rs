@@ -1,4 +1,5 @@
-//! A command is one trace through `holdfastctl`, the controller and the agent, and the trace shows its outcome.
+//! Tests that a command produces one trace across `holdfastctl`, the controller and the agent, and that the trace shows
+//! its outcome.
 
 mod receiver;
 
@@ -13,7 +14,7 @@ use receiver::{Receiver, Seen};
 use std::{net::TcpListener, path::Path, process::Command};
 
 const FILES: usize = 200;
-/// The span of the caller that `TRACEPARENT` names.
+/// The ID of the caller's span, which is passed in `TRACEPARENT`.
 const CALLER: [u8; 8] = [0x11; 8];
 const CTL: &str = "holdfastctl backup run";
 const RUN_BACKUP: &str = "holdfast.v1.ControlService/RunBackup";
@@ -25,7 +26,8 @@ struct Trace(Vec<Seen>);
 impl Trace {
     /// Runs a backup, and waits until the named spans and all their ancestors have arrived.
     fn of_backup(cluster: &Cluster, receiver: &Receiver, source: &str, names: &[&str]) -> Self {
-        // The command waits only briefly for its export, so a busy machine can lose that span. Then it is repeated.
+        // The command waits only briefly for its export, so a busy machine can lose that span. In that case, run it
+        // again.
         wait::until(&format!("a complete trace with {names:?}"), || {
             let id = RequestId::generate().0;
             let mut command = cluster.command(&cluster.binaries().ctl());
@@ -40,21 +42,24 @@ impl Trace {
             eprintln!("{}", Output::of(command).stderr);
             wait::poll(wait::PATIENCE / 10, || {
                 let mut spans = receiver.spans();
-                spans.retain(|seen| seen.span.trace_id == id);
+                spans.retain(|received| received.span.trace_id == id);
                 let has_parent = |child: &Seen| {
                     let parent = &child.span.parent_span_id;
-                    *parent == CALLER || spans.iter().any(|seen| seen.span.span_id == *parent)
+                    *parent == CALLER || spans.iter().any(|received| received.span.span_id == *parent)
                 };
                 let has_names = names
                     .iter()
-                    .all(|name| spans.iter().any(|seen| seen.span.name == *name));
+                    .all(|name| spans.iter().any(|received| received.span.name == *name));
                 (has_names && spans.iter().all(has_parent)).then(|| Self(spans.clone()))
             })
         })
     }
 
     fn span(&self, name: &str) -> &Seen {
-        self.0.iter().rfind(|seen| seen.span.name == name).expect(name)
+        self.0
+            .iter()
+            .rfind(|received| received.span.name == name)
+            .expect(name)
     }
 
     fn assert_chain(&self, names: &[&str]) {
@@ -197,15 +202,18 @@ fn a_backup_is_one_trace_through_agent_and_controller() {
         receiver
             .spans()
             .into_iter()
-            .find(|seen| seen.span.name == "lost-attempt")
+            .find(|received| received.span.name == "lost-attempt")
     });
     assert_eq!(lost.attributes["holdfast.source"], SOURCE);
     assert!(Trace(vec![lost]).error("lost-attempt").is_some());
 
-    for seen in receiver.spans() {
-        assert_eq!(seen.authorization.as_deref(), Some("Bearer collector-token"));
-        assert!(seen.span.events.is_empty(), "log events were exported: {seen:#?}");
-        assert!(!format!("{:?}", seen.attributes).contains("collector-token"));
+    for received in receiver.spans() {
+        assert_eq!(received.authorization.as_deref(), Some("Bearer collector-token"));
+        assert!(
+            received.span.events.is_empty(),
+            "log events were exported: {received:#?}"
+        );
+        assert!(!format!("{:?}", received.attributes).contains("collector-token"));
     }
 }
 
@@ -266,10 +274,10 @@ fn a_failed_backup_passes_through_a_real_collector() {
     );
     let scenario = Scenario::start(options, seed::of_run("real_collector"), 10);
     let trace = assert_failed_backup_is_one_trace(&scenario, &receiver);
-    for seen in &trace.0 {
+    for received in &trace.0 {
         eprintln!(
             "{} {} {:?}",
-            seen.attributes["service.name"], seen.span.name, seen.span.status
+            received.attributes["service.name"], received.span.name, received.span.status
         );
     }
 }

@@ -1,5 +1,7 @@
-//! An agent brings a PostgreSQL cluster onto its host and starts it: exactly what was committed by the target is there, nothing is
-//! written where the host does not allow it, and what a kill interrupts is no cluster until it is completed.
+//! Tests that an agent restores a PostgreSQL cluster on its host and starts it.
+//!
+//! The cluster contains exactly the commits up to the target time. Nothing is written outside the allowed directories,
+//! and a restore interrupted by a kill cannot be started until it is completed.
 
 use holdfast_integration::{
     harness::{
@@ -17,28 +19,28 @@ use std::{
     thread::JoinHandle,
 };
 
-/// The agent of the host that the cluster is brought to: of the same vault, and no server of its own.
+/// The agent on the restore host. It shares the source's vault and has no server of its own.
 const OTHER: &str = "db2";
 
 struct World {
     archiving: Archiving,
-    /// A moment between two transactions.
+    /// The recovery target: a time between two transactions.
     time: String,
 }
 
 impl World {
-    /// 1000 rows in the backup, 1000 more by the time, and 1000 after it; all in a tablespace.
+    /// Inserts 1000 rows before the backup, 1000 more before the target time and 1000 after it, all in a tablespace.
     fn start() -> Self {
         let mut archiving = Archiving::start("");
-        let (space, targets) = (archiving.path("space"), archiving.path("restores"));
-        Server::make_dir(&space);
+        let (tablespace, targets) = (archiving.path("space"), archiving.path("restores"));
+        Server::make_dir(&tablespace);
         Server::make_dir(&targets);
         let base = archiving.base.path().to_owned();
         archiving.cluster.kill_agent(AGENT);
         set(&archiving, AGENT, "allow", &base);
         archiving.cluster.start_agent(AGENT, None);
         archiving.cluster.wait_connected(AGENT);
-        // What a restored server finds; the running one was told otherwise when it was started.
+        // Settings for the restored server. The running server overrides them on its command line.
         let path = archiving.server.data().join("postgresql.conf");
         let mut settings = File::options().append(true).open(path).unwrap();
         writeln!(
@@ -48,22 +50,25 @@ impl World {
         )
         .unwrap();
         let server = &archiving.server;
-        server.execute(&format!("CREATE TABLESPACE space LOCATION '{}'", space.display()));
+        server.execute(&format!(
+            "CREATE TABLESPACE space LOCATION '{}'",
+            tablespace.display()
+        ));
         server.execute("CREATE TABLE rows (i int PRIMARY KEY) TABLESPACE space");
-        let rows = |first: i64| {
+        let insert_rows = |first: i64| {
             let insert = format!("INSERT INTO rows SELECT generate_series({first}, {first} + 999)");
             server.execute(&insert);
         };
-        rows(1);
+        insert_rows(1);
         let _ = archiving.cluster.backup(SOURCE).ok();
-        rows(1001);
+        insert_rows(1001);
         let now = "to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')";
         let time = server.query(&format!("SELECT {now}"));
-        rows(2001);
+        insert_rows(2001);
         archiving.archive_all();
-        let mut world = Self { archiving, time };
-        world.join();
-        world
+        let mut fixture = Self { archiving, time };
+        fixture.join();
+        fixture
     }
 
     fn join(&mut self) {
@@ -88,8 +93,8 @@ impl World {
         self.archiving.path("restores/pg")
     }
 
-    /// Has the other agent restore to the time.
-    fn begin(&self, more: &[&str]) -> JoinHandle<Output> {
+    /// Starts a restore to the target time on the restore agent, in the background.
+    fn begin(&self, extra_args: &[&str]) -> JoinHandle<Output> {
         let to = self.to();
         let fixed = [
             "restore",
@@ -103,12 +108,12 @@ impl World {
             "--to",
             to.to_str().unwrap(),
         ];
-        let args: Vec<&str> = fixed.into_iter().chain(more.iter().copied()).collect();
+        let args: Vec<&str> = fixed.into_iter().chain(extra_args.iter().copied()).collect();
         self.archiving.cluster.ctl_beside(&args)
     }
 
-    fn restore(&self, more: &[&str]) -> Output {
-        self.begin(more).join().unwrap()
+    fn restore(&self, extra_args: &[&str]) -> Output {
+        self.begin(extra_args).join().unwrap()
     }
 
     fn limit(&self, limits: &str) {
@@ -117,13 +122,13 @@ impl World {
         ));
     }
 
-    /// A server that was started by an agent, or is not started yet.
+    /// A handle for the restored server, whether or not the agent has started it.
     fn restored(&self) -> Server {
         Server::at(&self.to(), &self.archiving.path("restored.socket"))
     }
 }
 
-/// Names one directory in an agent's configuration.
+/// Sets `key` in an agent's configuration to a list that contains only `dir`.
 fn set(archiving: &Archiving, agent: &str, key: &str, dir: &Path) {
     let path = &archiving.cluster.agent(agent).config;
     let mut config: toml::Table = fs::read_to_string(path).unwrap().parse().unwrap();
@@ -133,18 +138,18 @@ fn set(archiving: &Archiving, agent: &str, key: &str, dir: &Path) {
 
 #[test]
 fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
-    let mut world = World::start();
-    let space = format!("space={}", world.archiving.path("restores/space").display());
-    let nothing = Vec::<PathBuf>::new();
+    let mut fixture = World::start();
+    let tablespace = format!("space={}", fixture.archiving.path("restores/space").display());
+    let no_entries = Vec::<PathBuf>::new();
 
-    // The tablespace's own place, and others outside of what the host allows.
-    let outside = format!("space={}", world.archiving.path("elsewhere").display());
-    for more in [&[][..], &["--tablespace", &outside]] {
-        let refused = world.restore(more).expect_code(12);
+    // The tablespace's original location and other paths outside `restore_targets` are refused.
+    let outside = format!("space={}", fixture.archiving.path("elsewhere").display());
+    for extra_args in [&[][..], &["--tablespace", &outside]] {
+        let refused = fixture.restore(extra_args).expect_code(12);
         assert!(refused.stderr.contains("tablespace space"), "{}", refused.stderr);
         assert!(refused.stderr.contains("restore_targets"), "{}", refused.stderr);
     }
-    let elsewhere = world.archiving.path("elsewhere");
+    let elsewhere = fixture.archiving.path("elsewhere");
     let args = [
         "restore",
         SOURCE,
@@ -153,32 +158,32 @@ fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
         "--to",
         elsewhere.to_str().unwrap(),
     ];
-    let _ = world.archiving.cluster.ctl(args).expect_code(12);
+    let _ = fixture.archiving.cluster.ctl(args).expect_code(12);
     assert!(!elsewhere.exists());
-    assert_eq!(entries(&world.archiving.path("restores")), nothing);
+    assert_eq!(entries(&fixture.archiving.path("restores")), no_entries);
 
-    // Killed in the middle, which lasts as long as the limit says.
-    world.limit("{bandwidth: 1MiB/s}");
-    let begun = world.begin(&["--tablespace", &space]);
-    wait::until("files of the cluster to be there", || {
-        (!entries(&world.to().join("base")).is_empty()).then_some(())
+    // Kill the agent during the restore, which the bandwidth limit slows down.
+    fixture.limit("{bandwidth: 1MiB/s}");
+    let running = fixture.begin(&["--tablespace", &tablespace]);
+    wait::until("the first restored files", || {
+        (!entries(&fixture.to().join("base")).is_empty()).then_some(())
     });
-    world.archiving.cluster.kill_agent(OTHER);
-    assert!(!world.to().join("global/pg_control").exists());
-    let _ = world.restored().fails_to_start();
-    world.restart();
-    let interrupted = begun.join().unwrap().expect_code(130);
+    fixture.archiving.cluster.kill_agent(OTHER);
+    assert!(!fixture.to().join("global/pg_control").exists());
+    let _ = fixture.restored().fails_to_start();
+    fixture.restart();
+    let interrupted = running.join().unwrap().expect_code(130);
     assert!(
         interrupted.stderr.contains("--in-place"),
         "{}",
         interrupted.stderr
     );
-    world.limit("{}");
-    let _ = world.restore(&["--tablespace", &space]).expect_code(11);
+    fixture.limit("{}");
+    let _ = fixture.restore(&["--tablespace", &tablespace]).expect_code(11);
 
-    let done = world.restore(&["--tablespace", &space, "--in-place", "--start"]);
-    let mut server = world.restored().adopt();
-    let job = done.ok().json();
+    let output = fixture.restore(&["--tablespace", &tablespace, "--in-place", "--start"]);
+    let mut server = fixture.restored().adopt();
+    let job = output.ok().json();
     let cluster = &job["postgres"];
     assert_eq!(cluster["complete"], true, "{job:#}");
     assert_eq!(cluster["server"]["state"], "ready", "{job:#}");
@@ -190,13 +195,13 @@ fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
         "2000|1|2000"
     );
     assert_eq!(server.query("SHOW archive_mode"), "off");
-    let place = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'space'";
-    assert_eq!(format!("space={}", server.query(place)), space);
+    let location_query = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'space'";
+    assert_eq!(format!("space={}", server.query(location_query)), tablespace);
     server.execute("INSERT INTO rows VALUES (0)");
 
-    // A server that runs is left alone; the job can be looked at later.
-    let refused = world
-        .restore(&["--tablespace", &space, "--in-place"])
+    // A restore over a running server is refused. The finished job can still be inspected.
+    let refused = fixture
+        .restore(&["--tablespace", &tablespace, "--in-place"])
         .expect_code(11);
     assert!(
         refused.stderr.contains("a server is running there"),
@@ -204,8 +209,8 @@ fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
         refused.stderr
     );
     let id = job["id"].as_str().unwrap();
-    assert_eq!(world.archiving.cluster.job(id)["postgres"], *cluster);
-    let watched: Value = world
+    assert_eq!(fixture.archiving.cluster.job(id)["postgres"], *cluster);
+    let watched: Value = fixture
         .archiving
         .cluster
         .ctl(["job", "watch", id, "-o", "json"])
@@ -213,5 +218,5 @@ fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
         .json();
     assert_eq!(watched["postgres"], *cluster);
     server.stop();
-    world.archiving.server.stop();
+    fixture.archiving.server.stop();
 }

@@ -1,5 +1,5 @@
-//! A PostgreSQL cluster that is backed up while it is written to comes back as one that starts, is consistent, and has
-//! everything that was committed before; and never starts half restored.
+//! Tests PostgreSQL backups under write load. The restored cluster starts, is consistent and contains every earlier
+//! commit. A partly restored cluster never starts.
 
 use holdfast_integration::{
     harness::{Cluster, Output, Process, Server, transfers},
@@ -17,16 +17,16 @@ use std::{
 
 const AGENT: &str = "db1";
 const SOURCE: &str = "db1/main";
-/// Rows that do not change, so that a second backup has something to leave alone: some 60 MB.
+/// Number of rows that never change (about 60 MB), so that a second backup has data to deduplicate.
 const FILLER: i64 = 400_000;
-/// Files beyond this are rewritten where they are.
+/// Files larger than this are only overwritten in place by `damage_files`, never truncated or deleted.
 const LARGE: u64 = 8 << 20;
-/// Directory of a tablespace that comes later.
+/// The directory of a tablespace that is created after the first backup.
 const EXTRA: &str = "extra";
 
-/// A server that is backed up.
+/// A PostgreSQL server and the Holdfast cluster that backs it up.
 struct World {
-    // Before what they lie in, so that processes end before their files go.
+    // Declared before `base`, so that the processes exit before their files are deleted.
     cluster: Cluster,
     server: Server,
     base: tempfile::TempDir,
@@ -48,9 +48,9 @@ impl World {
             "CREATE TABLE filler AS SELECT i, md5(i::text) || md5((i + 1)::text) AS text
                  FROM generate_series(1, {FILLER}) i"
         ));
-        // Otherwise whoever reads the rows first marks them as committed, and so changes every page.
+        // Otherwise the first reader of the rows sets hint bits, which changes every page.
         server.execute("VACUUM FREEZE");
-        // Not in force before a restart, but in the restored settings.
+        // This takes effect only after a restart, but it is part of the restored settings.
         server.execute("ALTER SYSTEM SET archive_mode = 'on'");
         let mut cluster = Cluster::start();
         let extra = base.path().join(EXTRA);
@@ -80,7 +80,7 @@ impl World {
         self.base.path().join(name)
     }
 
-    /// Money moves until the process is stopped.
+    /// Starts a money transfer workload that runs until the process is stopped.
     fn workload(&self) -> Process {
         transfers::begin(&self.server, &self.path("transfer.sql"), 1, 200)
     }
@@ -89,7 +89,7 @@ impl World {
         transfers::count(&self.server)
     }
 
-    /// Backs up; the snapshot, and how many transfers were committed before it began.
+    /// Runs a backup. Returns the snapshot ID and the number of transfers committed before the backup began.
     fn backup(&self) -> (String, i64) {
         let before = self.transfers();
         let known = self.cluster.snapshots(SOURCE);
@@ -100,25 +100,28 @@ impl World {
         (new.remove(0), before)
     }
 
-    fn arguments(&self, id: &str, to: &Path, more: &[&str]) -> Vec<OsString> {
-        let what = format!("{SOURCE}@{id}");
+    fn arguments(&self, id: &str, to: &Path, extra_args: &[&str]) -> Vec<OsString> {
+        let selector = format!("{SOURCE}@{id}");
         let mapping = format!("fast={}.tablespace", to.display());
-        let fixed = ["restore", &what, "--tablespace", &mapping, "--to"];
+        let fixed = ["restore", &selector, "--tablespace", &mapping, "--to"];
         let fixed = fixed.into_iter().map(OsString::from);
-        let more = more.iter().map(OsString::from);
-        fixed.chain([to.as_os_str().to_owned()]).chain(more).collect()
+        let extra_args = extra_args.iter().map(OsString::from);
+        fixed
+            .chain([to.as_os_str().to_owned()])
+            .chain(extra_args)
+            .collect()
     }
 
-    fn restore(&self, id: &str, to: &Path, more: &[&str]) -> Output {
-        self.cluster.ctl(self.arguments(id, to, more))
+    fn restore(&self, id: &str, to: &Path, extra_args: &[&str]) -> Output {
+        self.cluster.ctl(self.arguments(id, to, extra_args))
     }
 
-    /// A server on a restored directory, not started.
+    /// A handle for a server on a restored directory. The server is not started.
     fn server_at(&self, to: &Path) -> Server {
         Server::at(to, &self.path("restored.socket"))
     }
 
-    /// Starts a server on a restored directory, looks at everything that must hold, and ends it.
+    /// Starts a server on a restored directory, checks its contents, and stops it.
     fn check(&self, to: &Path, committed: i64) {
         assert!(!to.join(".holdfast-restore").exists());
         let mut server = self.server_at(to);
@@ -126,12 +129,12 @@ impl World {
         let transfers = transfers::count(&server);
         assert!(
             transfers >= committed,
-            "{transfers} transfers of {committed} came back"
+            "only {transfers} of {committed} transfers were restored"
         );
         assert_eq!(server.number("SELECT count(*) FROM filler"), FILLER);
-        let place =
+        let location =
             server.query("SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'");
-        assert_eq!(place, format!("{}.tablespace", to.display()));
+        assert_eq!(location, format!("{}.tablespace", to.display()));
         transfers::check(&server);
         server.stop();
     }
@@ -148,42 +151,42 @@ impl World {
 
 #[test]
 fn a_cluster_that_is_written_to_comes_back_whole() {
-    let mut world = World::start();
-    let workload = world.workload();
-    let backups = [world.backup(), world.backup()];
+    let mut fixture = World::start();
+    let workload = fixture.workload();
+    let backups = [fixture.backup(), fixture.backup()];
     assert!(workload.exited().is_none(), "{}", workload.tail(20));
     workload.kill();
-    let [first, second] = backups.each_ref().map(|(id, _)| world.stored(id));
+    let [first, second] = backups.each_ref().map(|(id, _)| fixture.stored(id));
     eprintln!("stored: {first} bytes, then {second}");
     assert!(
         second * 2 < first,
         "the second backup stored {second} bytes, the first {first}"
     );
-    for (at, (id, committed)) in backups.iter().enumerate() {
-        let to = world.path(&format!("restored{at}"));
-        let done = world.restore(id, &to, &["-o", "json"]).ok().json();
-        assert_eq!(done["postgres"]["complete"], true);
-        world.check(&to, *committed);
+    for (index, (id, committed)) in backups.iter().enumerate() {
+        let to = fixture.path(&format!("restored{index}"));
+        let report = fixture.restore(id, &to, &["-o", "json"]).ok().json();
+        assert_eq!(report["postgres"]["complete"], true);
+        fixture.check(&to, *committed);
     }
 
-    // A source of its kind, whose files can be looked at like any other's.
-    let cluster = &world.cluster;
+    // The source has kind `postgres`, and its files can be browsed like those of any other source.
+    let cluster = &fixture.cluster;
     let rows = cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
     assert_eq!(rows[0]["kind"], "postgres");
-    let what = format!("{SOURCE}@{}", backups[0].0);
-    let listed = cluster.ctl(["ls", &what, "/postgresql/backup"]).ok().text();
+    let selector = format!("{SOURCE}@{}", backups[0].0);
+    let listed = cluster.ctl(["ls", &selector, "/postgresql/backup"]).ok().text();
     assert!(listed.contains("backup_label"), "{listed}");
     let label = cluster
-        .ctl(["cat", &what, "/postgresql/backup/backup_label"])
+        .ctl(["cat", &selector, "/postgresql/backup/backup_label"])
         .ok()
         .text();
     assert!(label.contains("START WAL LOCATION"), "{label}");
-    let raw = world.path("raw");
+    let raw = fixture.path("raw");
     let _ = cluster
         .ctl(
             [
                 OsStr::new("restore"),
-                OsStr::new(&what),
+                OsStr::new(&selector),
                 OsStr::new("--layout"),
                 OsStr::new("files"),
             ]
@@ -195,13 +198,13 @@ fn a_cluster_that_is_written_to_comes_back_whole() {
     assert!(!raw.join("postgresql/data/global/pg_control").exists());
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
 
-    // With no controller left, the same.
-    let (store, kit, to) = (cluster.store_dir(), cluster.kit(), world.path("recovered"));
+    // An offline restore, without a controller, gives the same result.
+    let (store, kit, to) = (cluster.store_dir(), cluster.kit(), fixture.path("recovered"));
     let (id, committed) = &backups[1];
-    world.cluster.kill_agent(AGENT);
-    world.cluster.kill_controller();
+    fixture.cluster.kill_agent(AGENT);
+    fixture.cluster.kill_controller();
     let mapping = format!("fast={}.tablespace", to.display());
-    let mut recover = world.cluster.command(&world.cluster.binaries().ctl());
+    let mut recover = fixture.cluster.command(&fixture.cluster.binaries().ctl());
     recover
         .args(["recover", "--from"])
         .arg(store)
@@ -209,37 +212,37 @@ fn a_cluster_that_is_written_to_comes_back_whole() {
         .arg(kit);
     recover.arg(id).args(["--tablespace", &mapping, "--to"]).arg(&to);
     let _ = Output::of(recover).ok();
-    world.check(&to, *committed);
-    world.server.stop();
+    fixture.check(&to, *committed);
+    fixture.server.stop();
 }
 
 #[test]
 fn what_changes_under_a_backup_is_right_in_it() {
-    let mut world = World::start();
+    let mut fixture = World::start();
     for table in ["truncated", "dropped", "vacuumed"] {
-        world.server.execute(&format!(
+        fixture.server.execute(&format!(
             "CREATE TABLE {table} AS SELECT i FROM generate_series(1, 100000) i"
         ));
     }
-    world.server.execute("DELETE FROM vacuumed WHERE i % 2 = 0");
-    world.server.execute("CREATE TABLE grown AS SELECT 1 AS i");
-    let _ = world.backup();
+    fixture.server.execute("DELETE FROM vacuumed WHERE i % 2 = 0");
+    fixture.server.execute("CREATE TABLE grown AS SELECT 1 AS i");
+    let _ = fixture.backup();
 
-    // A tablespace that the backup before did not know.
-    world.server.execute(&format!(
+    // Add a tablespace that the previous backup did not have.
+    fixture.server.execute(&format!(
         "CREATE TABLESPACE extra LOCATION '{}'",
-        world.path(EXTRA).display()
+        fixture.path(EXTRA).display()
     ));
-    world
+    fixture
         .server
         .execute("CREATE TABLE added TABLESPACE extra AS SELECT i FROM generate_series(1, 1000) i");
-    world.server.execute("INSERT INTO filler SELECT i, md5(random()::text) || md5(random()::text) FROM generate_series(1, 400000) i");
-    world.server.execute("CHECKPOINT");
-    // The agent is held up with some files read and others not.
-    let agent = world.cluster.agent_process(AGENT);
+    fixture.server.execute("INSERT INTO filler SELECT i, md5(random()::text) || md5(random()::text) FROM generate_series(1, 400000) i");
+    fixture.server.execute("CHECKPOINT");
+    // Suspend the agent when it has read only some of the files.
+    let agent = fixture.cluster.agent_process(AGENT);
     let mark = agent.mark();
     let (id, _) = std::thread::scope(|scope| {
-        let backup = scope.spawn(|| world.backup());
+        let backup = scope.spawn(|| fixture.backup());
         agent.wait_for_phase(mark, "upload");
         agent.suspend();
         for statement in [
@@ -255,15 +258,15 @@ fn what_changes_under_a_backup_is_right_in_it() {
             "CREATE DATABASE copied STRATEGY file_copy",
             "CHECKPOINT",
         ] {
-            world.server.execute(statement);
+            fixture.server.execute(statement);
         }
         agent.resume();
         backup.join().unwrap()
     });
-    let to = world.path("restored");
+    let to = fixture.path("restored");
     let extra = format!("extra={}.extra", to.display());
-    let _ = world.restore(&id, &to, &["--tablespace", &extra]).ok();
-    let mut server = world.server_at(&to);
+    let _ = fixture.restore(&id, &to, &["--tablespace", &extra]).ok();
+    let mut server = fixture.server_at(&to);
     server.start();
     for (table, rows) in [
         ("truncated", 7),
@@ -280,30 +283,31 @@ fn what_changes_under_a_backup_is_right_in_it() {
     assert_eq!(server.query("SELECT to_regclass('dropped') IS NULL"), "t");
     let databases = "SELECT count(*) FROM pg_database WHERE datname IN ('made', 'copied')";
     assert_eq!(server.number(databases), 2);
-    let place = server.query("SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'extra'");
-    assert_eq!(place, format!("{}.extra", to.display()));
-    // The new databases too.
+    let location =
+        server.query("SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'extra'");
+    assert_eq!(location, format!("{}.extra", to.display()));
+    // This also checks the new databases.
     transfers::check(&server);
     server.stop();
-    world.server.stop();
+    fixture.server.stop();
 }
 
 #[test]
 fn half_a_cluster_never_starts_and_is_completed_in_place() {
-    let mut world = World::start();
+    let mut fixture = World::start();
     let mut rng = Rng::new(seed::of_run("postgres_in_place"));
-    let workload = world.workload();
-    let (id, committed) = world.backup();
+    let workload = fixture.workload();
+    let (id, committed) = fixture.backup();
     workload.kill();
 
-    // Killed somewhere in the middle.
+    // Kill a restore partway through.
     let mut round = 0;
     let to = loop {
         round += 1;
-        assert!(round <= 20, "no restore could be killed in its middle");
-        let to = world.path(&format!("half{round}"));
-        let mut command = world.cluster.command(&world.cluster.binaries().ctl());
-        command.args(world.arguments(&id, &to, &[]));
+        assert!(round <= 20, "no restore could be killed partway through");
+        let to = fixture.path(&format!("half{round}"));
+        let mut command = fixture.cluster.command(&fixture.cluster.binaries().ctl());
+        command.args(fixture.arguments(&id, &to, &[]));
         let process = Process::start("restore", command, None);
         wait::until("the restore to begin", || {
             (to.join("base").exists() || process.exited().is_some()).then_some(())
@@ -314,45 +318,51 @@ fn half_a_cluster_never_starts_and_is_completed_in_place() {
             break to;
         }
     };
-    // What it misses first depends on how far the restore came; that it runs here once it is whole shows below.
-    eprintln!("not started: {}", world.server_at(&to).fails_to_start());
-    let refused = world.restore(&id, &to, &[]).expect_code(11);
+    // The startup error depends on how far the restore got. The check below shows that the completed directory does
+    // start.
+    eprintln!("not started: {}", fixture.server_at(&to).fails_to_start());
+    let refused = fixture.restore(&id, &to, &[]).expect_code(11);
     assert!(refused.stderr.contains("--in-place"), "{}", refused.stderr);
-    let _ = world.restore(&id, &to, &["--in-place"]).ok();
-    world.check(&to, committed);
+    let _ = fixture.restore(&id, &to, &["--in-place"]).ok();
+    fixture.check(&to, committed);
 
-    // Not under a server that runs.
-    let mut running = world.server_at(&to);
+    // An in-place restore is refused while the server is running.
+    let mut running = fixture.server_at(&to);
     running.start();
-    let refused = world.restore(&id, &to, &["--in-place"]).expect_code(11);
+    let refused = fixture.restore(&id, &to, &["--in-place"]).expect_code(11);
     assert!(refused.stderr.contains("server is running"), "{}", refused.stderr);
     running.stop();
 
-    // Over a damaged copy, which has gone its own way since.
+    // Restore in place over a copy that is damaged and has diverged.
     scribble(&to.join("base"), &mut rng);
-    scribble(&world.path(&format!("half{round}.tablespace")), &mut rng);
+    scribble(&fixture.path(&format!("half{round}.tablespace")), &mut rng);
     fs::write(to.join("base/1/99999"), "of nobody").unwrap();
-    let done = world.restore(&id, &to, &["--in-place", "-o", "json"]).ok().json();
+    let report = fixture
+        .restore(&id, &to, &["--in-place", "-o", "json"])
+        .ok()
+        .json();
     assert!(to.join("pg_wal.before-restore-1").exists());
     assert!(!to.join("base/1/99999").exists());
     let (bytes, kept) = (
-        done["bytes"].as_u64().unwrap(),
-        done["bytes_kept"].as_u64().unwrap(),
+        report["bytes"].as_u64().unwrap(),
+        report["bytes_kept"].as_u64().unwrap(),
     );
-    eprintln!("in place: {kept} of {bytes} bytes were there");
+    eprintln!("in place: {kept} of {bytes} bytes were reused");
     assert!(kept * 2 > bytes);
-    world.check(&to, committed);
+    fixture.check(&to, committed);
 
-    // Another cluster's directory is not touched.
-    let other = Server::init(world.base.path(), "other");
+    // The data directory of another cluster is not modified.
+    let other = Server::init(fixture.base.path(), "other");
     let before = fs::read(other.data().join("global/pg_control")).unwrap();
-    let refused = world.restore(&id, other.data(), &["--in-place"]).expect_code(11);
+    let refused = fixture
+        .restore(&id, other.data(), &["--in-place"])
+        .expect_code(11);
     assert!(refused.stderr.contains("belongs to"), "{}", refused.stderr);
     assert_eq!(fs::read(other.data().join("global/pg_control")).unwrap(), before);
-    world.server.stop();
+    fixture.server.stop();
 }
 
-/// Damages files in many ways: bytes, lengths, and files that are gone.
+/// Damages files at random: overwrites bytes, truncates files or deletes them.
 fn scribble(dir: &Path, rng: &mut Rng) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -366,7 +376,7 @@ fn scribble(dir: &Path, rng: &mut Rng) {
         let file = File::options().write(true).open(&path).unwrap();
         let len = file.metadata().unwrap().len();
         match rng.index(3) {
-            // Most of a large file stays as it was, and need not be fetched again.
+            // Most of a large file stays intact and need not be fetched again.
             _ if len > LARGE => file.write_all_at(b"scribbled", rng.below(len)).unwrap(),
             0 => file.write_all_at(b"scribbled", rng.below(len.max(1))).unwrap(),
             1 => file.set_len(len / 2).unwrap(),

@@ -1,5 +1,5 @@
-//! Every finding of `check` is provoked on a real server, and mended by exactly the line that it gave. What a full disk makes
-//! it find is in `full_disk.rs`.
+//! Provokes every finding of `holdfastctl check` on a real server, and fixes it with exactly the suggested fix. The
+//! findings for a full disk are tested in `full_disk.rs`.
 
 use holdfast_integration::{
     harness::{
@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-/// A server, and an operator who does as told.
+/// An archiving server, with helpers that act as an operator who follows the suggested fixes.
 struct World(Archiving);
 
 impl World {
@@ -23,25 +23,26 @@ impl World {
         self.0.cluster.ctl(["check", SOURCE, "-o", "json"])
     }
 
-    /// What is found and the remedies, once it is that; settings take a moment to be taken.
+    /// Waits until `check` reports exactly the `expected` findings, and returns their fixes. Settings take a moment to
+    /// apply.
     fn finds(&self, expected: &[&str]) -> Vec<String> {
         let mut last = Vec::new();
         let found = wait::poll(wait::PATIENCE, || {
             let output = self.check();
             let findings = output.json()["findings"].as_array().unwrap().clone();
-            let all = |key: &str| -> Vec<String> {
+            let values_of = |key: &str| -> Vec<String> {
                 let text = findings
                     .iter()
                     .map(|found| found[key].as_str().unwrap().to_owned());
                 text.collect()
             };
-            last = all("what");
-            (last == expected && output.code == if last.is_empty() { 0 } else { 4 }).then(|| all("fix"))
+            last = values_of("what");
+            (last == expected && output.code == if last.is_empty() { 0 } else { 4 }).then(|| values_of("fix"))
         });
         found.unwrap_or_else(|| panic!("{last:?} was found instead of {expected:?}"))
     }
 
-    /// Provoked already: does what each finding says, after which there is none.
+    /// Waits for the `expected` findings, applies their fixes, and waits until no finding remains.
     fn mended(&mut self, expected: &[&str]) {
         let fixes = self.finds(expected);
         for fix in fixes {
@@ -50,9 +51,9 @@ impl World {
         self.finds(&[]);
     }
 
-    /// As an operator would.
+    /// Carries out a suggested fix, as an operator would.
     fn follow(&mut self, fix: &str) {
-        // The agent was built where the server's user may not look: it has a copy of the program.
+        // The server's user cannot access the build directory, so it uses a copy of the agent binary.
         let built = self.0.cluster.binaries().agent().canonicalize().unwrap();
         let copy = self.0.path("holdfast-agent");
         let fix = fix.replace(built.to_str().unwrap(), copy.to_str().unwrap());
@@ -65,20 +66,20 @@ impl World {
             self.0.server.stop();
             let _ = self.shell(last).ok();
             self.0.server.start();
-        } else if let Some(by_hand) = last.strip_prefix("cd ") {
-            let _ = self.shell(&format!("cd {by_hand}")).ok();
+        } else if let Some(command_line) = last.strip_prefix("cd ") {
+            let _ = self.shell(&format!("cd {command_line}")).ok();
             let sql = fix.lines().find(|line| line.ends_with(';')).unwrap();
             self.0.server.execute(sql);
         } else if let Some(sql) = last.strip_suffix(" then restart the server") {
             self.sql(sql);
         } else {
-            // Each line as it is: ALTER SYSTEM must stand alone.
+            // Run each line separately, because `ALTER SYSTEM` cannot be combined with other statements.
             let statements = fix.lines().filter(|line| line.ends_with(';'));
             statements.for_each(|statement| self.0.server.execute(statement));
         }
     }
 
-    /// As the server's user, who has its programs at hand.
+    /// Runs a shell command as the server's user, with the PostgreSQL programs in `PATH`.
     fn shell(&self, line: &str) -> Output {
         let mut command = as_server(&self.0.server, Path::new("/bin/sh"));
         command
@@ -87,7 +88,7 @@ impl World {
         Output::of(command)
     }
 
-    /// Runs statements one by one, and starts the server again.
+    /// Runs the statements one by one, and restarts the server.
     fn sql(&mut self, statements: &str) {
         statements
             .split_inclusive(';')
@@ -101,7 +102,7 @@ impl World {
         self.0.server.execute("SELECT pg_reload_conf()");
     }
 
-    /// Writes a line of agent.toml in the place of the one with that key, and starts the agent again.
+    /// Replaces the line of `agent.toml` that has the same key as `line`, and restarts the agent.
     fn write_line(&mut self, line: &str, in_section: bool) {
         let key = line.split(" = ").next().unwrap();
         self.edit(|text| {
@@ -124,7 +125,7 @@ impl World {
 
     fn stop_agent(&mut self) {
         self.0.cluster.kill_agent(AGENT);
-        wait::until("the agent's stream to be gone", || {
+        wait::until("the agent to disconnect", || {
             (!self.0.cluster.is_connected(AGENT)).then_some(())
         });
     }
@@ -134,7 +135,7 @@ impl World {
         self.0.cluster.wait_connected(AGENT);
     }
 
-    /// Ends a segment; its name.
+    /// Switches the WAL segment and returns the name of the finished one.
     fn segment(&self) -> String {
         let server = &self.0.server;
         let name = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
@@ -144,7 +145,8 @@ impl World {
     }
 }
 
-/// A configuration without that key, before its first section or in the cluster's own.
+/// Returns the configuration `text` without `key`. The key is removed from `[postgres.main]` if `in_section` is set,
+/// and otherwise from the top level.
 fn without(text: &str, key: &str, in_section: bool) -> String {
     let mut section = "";
     let mut kept = String::new();
@@ -152,8 +154,8 @@ fn without(text: &str, key: &str, in_section: bool) -> String {
         if line.starts_with('[') {
             section = line;
         }
-        let is_there = section == if in_section { "[postgres.main]" } else { "" };
-        if !(is_there && line.starts_with(&format!("{key} = "))) {
+        let is_target_section = section == if in_section { "[postgres.main]" } else { "" };
+        if !(is_target_section && line.starts_with(&format!("{key} = "))) {
             kept.push_str(line);
             kept.push('\n');
         }
@@ -163,28 +165,28 @@ fn without(text: &str, key: &str, in_section: bool) -> String {
 
 #[test]
 fn every_finding_is_mended_by_the_line_that_check_printed() {
-    let mut world = World(Archiving::start("archive_timeout = '10min'"));
-    world.finds(&[]);
-    let refused = world.0.cluster.ctl(["check", "db1/none"]);
+    let mut fixture = World(Archiving::start("archive_timeout = '10min'"));
+    fixture.finds(&[]);
+    let refused = fixture.0.cluster.ctl(["check", "db1/none"]);
     assert_eq!(refused.code, 10, "{}", refused.stderr);
 
-    settings_that_are_read_again(&mut world);
-    the_archiver(&mut world);
-    lines_of_the_agent(&mut world);
-    settings_that_need_a_restart(&mut world);
+    settings_that_are_read_again(&mut fixture);
+    the_archiver(&mut fixture);
+    lines_of_the_agent(&mut fixture);
+    settings_that_need_a_restart(&mut fixture);
 
-    // With the remedies in force the archive and backups go on.
-    world.0.archive_all();
-    let _ = world.0.cluster.backup(SOURCE).ok();
-    world.0.server.stop();
+    // With the fixes applied, archiving and backups work.
+    fixture.0.archive_all();
+    let _ = fixture.0.cluster.backup(SOURCE).ok();
+    fixture.0.server.stop();
 }
 
-fn settings_that_are_read_again(world: &mut World) {
-    let ours = world.0.server.query("SHOW archive_command");
-    let other_socket = ours.replace("agent.sock", "other.sock");
-    let other_program = ours.replacen("/holdfast-agent", "/no-such-agent", 1);
-    let other_source = ours.replace("--source main", "--source other");
-    for (what, set) in [
+fn settings_that_are_read_again(fixture: &mut World) {
+    let original = fixture.0.server.query("SHOW archive_command");
+    let other_socket = original.replace("agent.sock", "other.sock");
+    let other_program = original.replacen("/holdfast-agent", "/no-such-agent", 1);
+    let other_source = original.replace("--source main", "--source other");
+    for (finding, assignment) in [
         ("full_page_writes", "full_page_writes = off".to_owned()),
         ("fsync", "fsync = off".to_owned()),
         ("archive_timeout", "archive_timeout = 0".to_owned()),
@@ -195,28 +197,28 @@ fn settings_that_are_read_again(world: &mut World) {
         ("archive_command", format!("archive_command = '{other_program}'")),
         ("archive_command", format!("archive_command = '{other_source}'")),
     ] {
-        world.reload(&format!("ALTER SYSTEM SET {set}"));
-        world.mended(&[what]);
+        fixture.reload(&format!("ALTER SYSTEM SET {assignment}"));
+        fixture.mended(&[finding]);
     }
 }
 
-fn the_archiver(world: &mut World) {
-    // The agent was away, and the archiver waits for a minute now.
-    world.stop_agent();
-    let name = world.segment();
-    wait::until("the archiver to give up for now", || {
+fn the_archiver(fixture: &mut World) {
+    // While the agent is down, the archiver fails and then backs off for a minute.
+    fixture.stop_agent();
+    let name = fixture.segment();
+    wait::until("the archiver to back off", || {
         let stat = "SELECT coalesce(last_failed_wal, '') FROM pg_stat_archiver WHERE failed_count >= 3";
-        (world.0.server.query(stat) == name).then_some(())
+        (fixture.0.server.query(stat) == name).then_some(())
     });
-    world.start_agent();
-    world.mended(&["archiver"]);
-    world.0.wait_archived(&name);
+    fixture.start_agent();
+    fixture.mended(&["archiver"]);
+    fixture.0.wait_archived(&name);
 
-    // Nothing was tried for an hour.
-    world.reload("ALTER SYSTEM SET archive_command = ''");
-    world.finds(&["archive_command"]);
-    let name = world.segment();
-    let ready = world
+    // Simulate a segment that has waited an hour without any archiving attempt.
+    fixture.reload("ALTER SYSTEM SET archive_command = ''");
+    fixture.finds(&["archive_command"]);
+    let name = fixture.segment();
+    let ready = fixture
         .0
         .server
         .data()
@@ -225,52 +227,52 @@ fn the_archiver(world: &mut World) {
     let file = File::options().write(true).open(ready).unwrap();
     file.set_modified(holdfast_core::now() - Duration::from_secs(3600))
         .unwrap();
-    world.mended(&["archive_command", "archive_status"]);
-    world.0.wait_archived(&name);
+    fixture.mended(&["archive_command", "archive_status"]);
+    fixture.0.wait_archived(&name);
 }
 
-fn lines_of_the_agent(world: &mut World) {
-    world.write_line("user = \"1\"", true);
-    world.mended(&["user"]);
-    world.edit(|text| without(text, "socket", false));
-    world.mended(&["socket"]);
+fn lines_of_the_agent(fixture: &mut World) {
+    fixture.write_line("user = \"1\"", true);
+    fixture.mended(&["user"]);
+    fixture.edit(|text| without(text, "socket", false));
+    fixture.mended(&["socket"]);
 
-    let place = world.0.path("tablespace");
-    Server::make_dir(&place);
-    let create = format!("CREATE TABLESPACE elsewhere LOCATION '{}'", place.display());
-    world.0.server.execute(&create);
-    world.mended(&["allow"]);
-    world.write_line("allow = []", false);
-    world.mended(&["allow"]);
+    let location = fixture.0.path("tablespace");
+    Server::make_dir(&location);
+    let create = format!("CREATE TABLESPACE elsewhere LOCATION '{}'", location.display());
+    fixture.0.server.execute(&create);
+    fixture.mended(&["allow"]);
+    fixture.write_line("allow = []", false);
+    fixture.mended(&["allow"]);
 
-    world.0.server.execute("CREATE ROLE \"Backup\" LOGIN");
-    world.edit(|text| text.replace("user=postgres dbname", "user=Backup dbname"));
-    world.mended(&["role \"Backup\""]);
-    let _ = world.0.cluster.backup(SOURCE).ok();
+    fixture.0.server.execute("CREATE ROLE \"Backup\" LOGIN");
+    fixture.edit(|text| text.replace("user=postgres dbname", "user=Backup dbname"));
+    fixture.mended(&["role \"Backup\""]);
+    let _ = fixture.0.cluster.backup(SOURCE).ok();
 }
 
-fn settings_that_need_a_restart(world: &mut World) {
-    world.sql("ALTER SYSTEM SET archive_mode = off;");
-    world.mended(&["archive_mode"]);
+fn settings_that_need_a_restart(fixture: &mut World) {
+    fixture.sql("ALTER SYSTEM SET archive_mode = off;");
+    fixture.mended(&["archive_mode"]);
 
-    let server = &world.0.server;
+    let server = &fixture.0.server;
     server.execute("SELECT pg_create_physical_replication_slot('mine')");
-    world.sql("ALTER SYSTEM SET max_replication_slots = 1;");
-    world.mended(&["max_replication_slots"]);
-    let server = &world.0.server;
+    fixture.sql("ALTER SYSTEM SET max_replication_slots = 1;");
+    fixture.mended(&["max_replication_slots"]);
+    let server = &fixture.0.server;
     server.execute("SELECT pg_drop_replication_slot('mine')");
 
-    world.sql(
+    fixture.sql(
         "ALTER SYSTEM SET wal_level = minimal;ALTER SYSTEM SET max_wal_senders = 0;ALTER SYSTEM SET archive_mode = off;",
     );
-    world.mended(&["wal_level", "archive_mode"]);
-    // No recovery passes what was written meanwhile.
-    world.0.archive_all();
-    world.mended(&["journal"]);
+    fixture.mended(&["wal_level", "archive_mode"]);
+    // WAL replay cannot pass the WAL that was written with `wal_level = minimal`.
+    fixture.0.archive_all();
+    fixture.mended(&["journal"]);
 
-    world.0.server.stop();
-    let data = world.0.server.data().display().to_string();
-    let _ = world.shell(&format!("pg_checksums --disable -D {data}")).ok();
-    world.0.server.start();
-    world.mended(&["data_checksums"]);
+    fixture.0.server.stop();
+    let data = fixture.0.server.data().display().to_string();
+    let _ = fixture.shell(&format!("pg_checksums --disable -D {data}")).ok();
+    fixture.0.server.start();
+    fixture.mended(&["data_checksums"]);
 }

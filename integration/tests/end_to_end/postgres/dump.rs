@@ -1,4 +1,4 @@
-//! Logical PostgreSQL backups and their restores.
+//! Tests logical PostgreSQL backups and their restores.
 
 mod hazards;
 mod target;
@@ -12,7 +12,7 @@ use std::{
 
 pub(crate) const SOURCE: &str = "db1/main";
 const PASSWORD: &str = "planted-password";
-/// It must survive quoting for SQL, connection strings and paths.
+/// A database name that must survive quoting in SQL, connection strings and paths.
 const ODD_NAME: &str = r#"a'b "c"=\d/é"#;
 const SHOP: &str = "
     CREATE SCHEMA shop AUTHORIZATION app;
@@ -54,7 +54,8 @@ fn restore(cluster: &Cluster, into: &str, options: &str) -> Output {
     )
 }
 
-/// Starts a backup that stops in the rows of a table with large values, and passes its server process to `interfere`.
+/// Runs a backup that blocks while it copies the rows of `table`, which must have TOASTed values. Calls `interfere`
+/// with the PID of the blocked backend.
 pub(crate) fn back_up_blocked(
     cluster: &Cluster,
     server: &Server,
@@ -62,7 +63,7 @@ pub(crate) fn back_up_blocked(
     table: &str,
     interfere: impl FnOnce(u32),
 ) -> Output {
-    // This locks the index of the table's large values, which `pg_dump` needs only for rows.
+    // This locks the table's TOAST index, which `pg_dump` needs only to read rows.
     let _holder = server.hold(database, &format!("REINDEX TABLE {table}"));
     server.wait_for_session("wait_event = 'PgSleep'");
     let backup = cluster.ctl_beside(&["backup", "run", SOURCE, "--wait"]);
@@ -178,7 +179,7 @@ fn dumps_restore_servers_databases_and_tables() {
     assert_eq!(target.query_in(&replaced, "SELECT count(*) FROM shop.log"), "8");
     assert!(entries(&cluster.dir().join("scratch")).is_empty());
 
-    // Definitions and rows from separate dumps.
+    // Restore the schema and the data from separate dumps.
     for content in ["schema", "data"] {
         apply(cluster, &format!("databases: [shop], content: {content}"));
         assert_reports(cluster.backup(SOURCE), 0, "only");
@@ -400,7 +401,7 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
         cluster.ctl(["get", "sources", "-o", "json"]).ok().rows()[0]["last_test"]["verdict"],
         "failed"
     );
-    // The snapshot is named, because a restore would otherwise skip it.
+    // Name the snapshot explicitly, because a restore would otherwise skip it.
     let (rejected, into) = (cluster.snapshots(SOURCE).remove(0), server.connection());
     assert_reports(
         cluster.ctl([

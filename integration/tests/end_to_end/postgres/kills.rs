@@ -1,5 +1,7 @@
-//! Invariants 1, 2 and 4 for PostgreSQL: agent, controller and server are killed in every phase of a backup, and a restore
-//! where it is. Whatever was visible restores, the next backup succeeds, and the server is left as it was.
+//! Invariants 1, 2 and 4 for PostgreSQL. The agent, the controller and the server are killed in every phase of a
+//! backup, and a restore is killed at a random moment.
+//!
+//! Every visible snapshot restores, the next backup succeeds, and nothing is left behind on the server.
 
 use holdfast_integration::{
     harness::{Archiving, Output, Process, Server, Who, archiving::SOURCE, transfers},
@@ -8,7 +10,7 @@ use holdfast_integration::{
 };
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
-/// Who announces a phase of a backup, and its name in the log.
+/// The phases of a backup: the process that logs each, and its name in the log.
 const PHASES: &[(Who, &str)] = &[
     (Who::Agent, "backup-start"),
     (Who::Agent, "upload"),
@@ -42,14 +44,14 @@ impl Run {
         this
     }
 
-    /// Moves some money, so that each backup has something of its own.
+    /// Inserts transfers, so that each backup has new data.
     fn change(&self) {
         self.archiving
             .server
             .execute("INSERT INTO transfers (a, b, n) SELECT 1, 1, i FROM generate_series(1, 1000) i");
     }
 
-    /// One kill in a phase of a backup, and everything looked at after it.
+    /// Kills `victim` when `watched` reaches `phase` of a backup, and then checks the invariants.
     fn kill_in(&mut self, watched: Who, phase: &str, victim: Who) {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
         for _ in 0..5 {
@@ -65,21 +67,21 @@ impl Run {
             let cluster = &self.archiving.cluster;
             let mut command = cluster.command(&cluster.binaries().ctl());
             command.args(["backup", "run", SOURCE, "--wait"]);
-            // It waits for the victim to come back, so that it must run beside us.
+            // The command waits for the victim to restart, so it must run in another thread.
             let running = std::thread::spawn(move || Output::of(command));
-            let sprung = self
+            let was_killed = self
                 .archiving
                 .spring(watched, (phase, mark), victim, || running.is_finished());
             let output = running.join().unwrap();
-            eprintln!("{name}: sprung {sprung}, exit code {}", output.code);
-            let new = self.adopt(before);
+            eprintln!("{name}: killed {was_killed}, exit code {}", output.code);
+            let new_snapshots = self.adopt(before);
             assert!(
-                output.code != 0 || new == 1,
-                "{name}: the backup was reported as done, and {new} snapshots are new\n{}",
+                output.code != 0 || new_snapshots == 1,
+                "{name}: the backup was reported as done, and {new_snapshots} snapshots are new\n{}",
                 output.stderr
             );
             self.heal();
-            if sprung {
+            if was_killed {
                 *self.kills.entry(name).or_default() += 1;
                 return;
             }
@@ -87,7 +89,7 @@ impl Run {
         panic!("{name}: the phase was not reached");
     }
 
-    /// Notes new snapshots; how many there are.
+    /// Records new snapshots and returns their number.
     fn adopt(&mut self, committed: i64) -> usize {
         self.archiving.cluster.wait_ready();
         let before = self.visible.len();
@@ -97,7 +99,7 @@ impl Run {
         self.visible.len() - before
     }
 
-    /// A backup succeeds again, and the server has nothing left of the one that did not.
+    /// Waits until a backup succeeds again and the failed backup has left no slot or session on the server.
     fn heal(&mut self) {
         self.archiving.cluster.wait_ready();
         let before = transfers::count(&self.archiving.server);
@@ -110,14 +112,14 @@ impl Run {
         });
         assert!(done.is_some(), "no backup succeeds any more: {last:?}");
         self.adopt(before);
-        wait::until("the agent to leave the server", || {
-            let left = "SELECT (SELECT count(*) FROM pg_replication_slots) + (SELECT count(*) FROM pg_stat_activity \
+        wait::until("the agent to release its slots and sessions", || {
+            let leftovers = "SELECT (SELECT count(*) FROM pg_replication_slots) + (SELECT count(*) FROM pg_stat_activity \
                         WHERE application_name LIKE 'holdfast%')";
-            (self.archiving.server.number(left) == 0).then_some(())
+            (self.archiving.server.number(leftovers) == 0).then_some(())
         });
     }
 
-    /// Every visible snapshot, by itself: the end of its backup.
+    /// Restores every visible snapshot to the end of its backup and checks it.
     fn assert_all_restore(&self) {
         for (id, committed) in &self.visible {
             let to = self.archiving.path("restored");
@@ -127,9 +129,9 @@ impl Run {
         }
     }
 
-    fn restore(&self, to: &Path, what: &str, more: &[&str]) -> Output {
-        let fixed = ["restore", what, "--to", to.to_str().unwrap()];
-        self.archiving.cluster.ctl(fixed.iter().chain(more))
+    fn restore(&self, to: &Path, selector: &str, extra_args: &[&str]) -> Output {
+        let fixed = ["restore", selector, "--to", to.to_str().unwrap()];
+        self.archiving.cluster.ctl(fixed.iter().chain(extra_args))
     }
 
     fn check(&self, to: &Path, committed: i64) {
@@ -139,7 +141,10 @@ impl Run {
             (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
         });
         let found = transfers::count(&server);
-        assert!(found >= committed, "{found} transfers of {committed} came back");
+        assert!(
+            found >= committed,
+            "only {found} of {committed} transfers were restored"
+        );
         transfers::check(&server);
         server.stop();
     }
@@ -180,7 +185,8 @@ fn the_server_dies_in_every_phase_of_a_backup() {
     in_every_phase(Who::Server);
 }
 
-/// What a killed restore to a moment has left starts no server, and the same command with --in-place completes it.
+/// A killed point-in-time restore leaves a directory that cannot start. The same command with `--in-place` completes
+/// it.
 #[test]
 fn a_killed_recovery_never_starts_and_is_completed_in_place() {
     let mut run = Run::start("postgres_kills restore");
@@ -198,9 +204,9 @@ fn a_killed_recovery_never_starts_and_is_completed_in_place() {
         });
         wait::pause_for(Duration::from_millis(run.rng.below(400)));
         process.kill();
-        let is_whole = to.join("global/pg_control").exists();
-        eprintln!("killed restore {round}: whole {is_whole}");
-        if !is_whole {
+        let is_complete = to.join("global/pg_control").exists();
+        eprintln!("killed restore {round}: complete {is_complete}");
+        if !is_complete {
             let mut server = Server::at(&to, &run.archiving.path("restored.socket"));
             eprintln!("not started: {}", server.fails_to_start());
         }

@@ -1,5 +1,7 @@
-//! Primary and standby at two agents are one source: one archive, backups that refer to each other's pages, and a failover that the
-//! archive goes on through. Who is no member gets nothing.
+//! Tests a source whose primary and standby run on different agents.
+//!
+//! The members share one archive, their backups deduplicate against each other, and archiving continues across a
+//! failover. Agents that are not members are refused.
 
 use holdfast_integration::{
     harness::{
@@ -20,14 +22,15 @@ const MEMBER: &str = "db2";
 const STRANGER: &str = "db3";
 const THIRD: &str = "db4";
 
-/// A primary that archives, and its standby with an agent of its own in the same vault; beside them an agent of another vault.
+/// An archiving primary, its standby with a separate agent in the same vault, and a third agent in another vault.
 struct World {
     archiving: Archiving,
     standby: Server,
 }
 
 impl World {
-    /// The standby is not started, and the source has no members yet. `lines` go into the member's section.
+    /// Sets up the servers and agents. The standby is not started, and the source has no members yet. `lines` are added
+    /// to the member's section of `agent.toml`.
     fn start(lines: &str) -> Self {
         let archiving = Archiving::start("");
         let primary = &archiving.server;
@@ -35,15 +38,21 @@ impl World {
         primary.execute(
             "CREATE TABLE filler AS SELECT i, md5(i::text) || md5((-i)::text) AS text FROM generate_series(1, 300000) i",
         );
-        // Nothing is left that a server would write by itself into the one and not the other.
+        // Freeze all rows, so that neither server later changes pages that the other leaves unchanged.
         primary.execute("VACUUM (FREEZE)");
         primary.execute("CHECKPOINT");
         let standby = primary.standby(archiving.base.path(), "standby");
-        let mut world = Self { archiving, standby };
-        join(&mut world.archiving, &world.standby, MEMBER, Some(AGENT), lines);
-        join(&mut world.archiving, &world.standby, STRANGER, None, "");
-        archive_always(&world.archiving, &world.standby, MEMBER);
-        world
+        let mut fixture = Self { archiving, standby };
+        join(
+            &mut fixture.archiving,
+            &fixture.standby,
+            MEMBER,
+            Some(AGENT),
+            lines,
+        );
+        join(&mut fixture.archiving, &fixture.standby, STRANGER, None, "");
+        archive_always(&fixture.archiving, &fixture.standby, MEMBER);
+        fixture
     }
 
     fn socket(&self, agent: &str) -> PathBuf {
@@ -56,7 +65,7 @@ impl World {
         ));
     }
 
-    /// `wal push` or `wal fetch` as the standby's server runs it, at that agent.
+    /// Runs `wal push` or `wal fetch` against `agent`, as the standby server would.
     fn wal(&self, agent: &str, args: &[&str]) -> Output {
         let mut command = as_server(&self.standby, &self.archiving.path("holdfast-agent"));
         command.args(["wal", args[0], "--source", "standby", "--socket"]);
@@ -64,7 +73,7 @@ impl World {
         Output::of(command)
     }
 
-    /// A segment that is in the standby's directory, wherever it came from.
+    /// The name of the oldest segment in the standby's `pg_wal`, whatever its origin.
     fn some_segment(&self) -> String {
         let entries = fs::read_dir(self.standby.data().join("pg_wal")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -74,7 +83,7 @@ impl World {
             .unwrap()
     }
 
-    /// Ends the segment that a server writes to; its name.
+    /// Switches the server's WAL segment and returns the name of the finished one.
     fn end_segment(server: &Server) -> String {
         server.execute("UPDATE accounts SET balance = balance + 0 WHERE id = 1");
         let name = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
@@ -92,16 +101,16 @@ impl World {
     fn catch_up(&self) {
         let lsn = self.archiving.server.query("SELECT pg_current_wal_flush_lsn()");
         wait::until("the standby to replay", || {
-            let has = format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'");
-            (self.standby.query(&has) == "t").then_some(())
+            let has_replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'");
+            (self.standby.query(&has_replayed) == "t").then_some(())
         });
     }
 
-    /// Backs up; what it said, and the bytes that were stored.
-    fn backup(&self, more: &[&str]) -> (Output, u64) {
+    /// Runs a backup. Returns the command's output and the number of bytes stored.
+    fn backup(&self, extra_args: &[&str]) -> (Output, u64) {
         let fixed = ["backup", "run", SOURCE, "--wait"];
         let cluster = &self.archiving.cluster;
-        let output = cluster.ctl(fixed.iter().chain(more)).ok();
+        let output = cluster.ctl(fixed.iter().chain(extra_args)).ok();
         let rows = cluster.ctl(["get", "snapshots", "-o", "json"]).ok().rows();
         (output, rows[0]["stats"]["bytes_stored"].as_u64().unwrap())
     }
@@ -116,9 +125,9 @@ impl World {
         rows[0]["journal"]["divergent"].clone()
     }
 
-    fn restore(&self, to: &Path, more: &[&str]) -> Output {
+    fn restore(&self, to: &Path, extra_args: &[&str]) -> Output {
         let fixed = ["restore", SOURCE, "--to", to.to_str().unwrap()];
-        self.archiving.cluster.ctl(fixed.iter().chain(more))
+        self.archiving.cluster.ctl(fixed.iter().chain(extra_args))
     }
 }
 
@@ -126,7 +135,7 @@ fn socket(archiving: &Archiving, agent: &str) -> PathBuf {
     archiving.path(&format!("{agent}.sock"))
 }
 
-/// An agent whose configuration says that a server is of the source's cluster.
+/// Adds an agent whose configuration assigns `server` to the source.
 fn join(archiving: &mut Archiving, server: &Server, agent: &str, vault: Option<&str>, lines: &str) {
     let socket = socket(archiving, agent);
     let cluster = &mut archiving.cluster;
@@ -147,7 +156,7 @@ fn join(archiving: &mut Archiving, server: &Server, agent: &str, vault: Option<&
     cluster.wait_connected(agent);
 }
 
-/// A standby archives what it receives, through that agent.
+/// Configures a standby to archive the WAL that it receives through `agent`.
 fn archive_always(archiving: &Archiving, standby: &Server, agent: &str) {
     let command = format!(
         "{} wal push --source standby --socket {} %p",
@@ -160,9 +169,9 @@ fn archive_always(archiving: &Archiving, standby: &Server, agent: &str) {
     file.write_all(settings.as_bytes()).unwrap();
 }
 
-fn refused(output: &Output, why: &str) {
+fn refused(output: &Output, expected: &str) {
     assert!(
-        output.code != 0 && output.stderr.contains(why),
+        output.code != 0 && output.stderr.contains(expected),
         "{}: {} {}",
         output.call,
         output.code,
@@ -172,15 +181,16 @@ fn refused(output: &Output, why: &str) {
 
 #[test]
 fn primary_and_standby_are_one_source_through_a_failover() {
-    let mut world = World::start("");
-    let cluster = &world.archiving.cluster;
+    let mut fixture = World::start("");
+    let cluster = &fixture.archiving.cluster;
 
-    // Before it is a member, its own configuration alone gets it nothing; nor does it ever get the other one anything.
-    let segment = world.some_segment();
+    // An agent's own configuration grants no access: the member is refused until the source lists it, and the outsider
+    // is always refused.
+    let segment = fixture.some_segment();
     let path = format!("pg_wal/{segment}");
-    let fetched = world.archiving.path("fetched");
+    let fetched = fixture.archiving.path("fetched");
     for agent in [MEMBER, STRANGER] {
-        refused(&world.wal(agent, &["push", &path]), "does not serve");
+        refused(&fixture.wal(agent, &["push", &path]), "does not serve");
         refused(
             &cluster.ctl(["backup", "run", SOURCE, "--agent", agent]),
             "does not serve",
@@ -194,40 +204,40 @@ fn primary_and_standby_are_one_source_through_a_failover() {
         "different vault",
     );
 
-    // Both archive into one journal, and either brings what the other did not.
-    world.set_members(MEMBER);
-    world.standby.start();
-    let name = World::end_segment(&world.archiving.server);
-    world.archiving.wait_archived(&name);
-    World::wait_done(&world.standby, &name);
+    // Both servers archive into one journal, and either can supply segments that the other has not.
+    fixture.set_members(MEMBER);
+    fixture.standby.start();
+    let name = World::end_segment(&fixture.archiving.server);
+    fixture.archiving.wait_archived(&name);
+    World::wait_done(&fixture.standby, &name);
     for agent in [MEMBER, STRANGER] {
         let target = fetched.to_str().unwrap();
-        let got = world.wal(agent, &["fetch", "--fetch-timeout", "1", &name, target]);
+        let fetch = fixture.wal(agent, &["fetch", "--fetch-timeout", "1", &name, target]);
         if agent == MEMBER {
-            let _ = got.ok();
-            let original = world.archiving.server.data().join("pg_wal").join(&name);
+            let _ = fetch.ok();
+            let original = fixture.archiving.server.data().join("pg_wal").join(&name);
             assert!(fs::read(&fetched).unwrap() == fs::read(original).unwrap());
             fs::remove_file(&fetched).unwrap();
         } else {
-            refused(&got, "there is no source");
+            refused(&fetch, "there is no source");
             assert!(!fetched.exists());
         }
     }
 
-    // Whoever backs up second refers to what the first one stored.
-    let (_, all) = world.backup(&[]);
-    world
+    // Later backups deduplicate against the first, whichever agent runs them.
+    let (_, first_bytes) = fixture.backup(&[]);
+    fixture
         .archiving
         .server
         .execute("INSERT INTO transfers (a, b, n) VALUES (1, 1, 0)");
-    world.catch_up();
-    let (_, by_member) = world.backup(&["--agent", MEMBER]);
-    assert!(by_member * 5 < all, "{by_member} of {all} bytes");
-    let (_, by_owner) = world.backup(&["--agent", AGENT]);
-    assert!(by_owner * 5 < all, "{by_owner} of {all} bytes");
+    fixture.catch_up();
+    let (_, by_member) = fixture.backup(&["--agent", MEMBER]);
+    assert!(by_member * 5 < first_bytes, "{by_member} of {first_bytes} bytes");
+    let (_, by_owner) = fixture.backup(&["--agent", AGENT]);
+    assert!(by_owner * 5 < first_bytes, "{by_owner} of {first_bytes} bytes");
 
-    // One at a time, whichever agent it is.
-    let cluster = &world.archiving.cluster;
+    // Only one backup of the source runs at a time, across all agents.
+    let cluster = &fixture.archiving.cluster;
     let member = cluster.agent_process(MEMBER);
     member.suspend();
     let _ = cluster.ctl(["backup", "run", SOURCE, "--agent", MEMBER]).ok();
@@ -237,41 +247,41 @@ fn primary_and_standby_are_one_source_through_a_failover() {
         (cluster.snapshots(SOURCE).len() == 4).then_some(())
     });
 
-    // While the source's own agent is away, a member does it, and the archive goes on.
-    world.archiving.cluster.kill_agent(AGENT);
-    let cluster = &world.archiving.cluster;
-    wait::until("the agent to be missed", || {
+    // While the source's own agent is offline, a member runs the backup and archiving continues.
+    fixture.archiving.cluster.kill_agent(AGENT);
+    let cluster = &fixture.archiving.cluster;
+    wait::until("the agent to disconnect", || {
         (!cluster.is_connected(AGENT)).then_some(())
     });
-    let (said, _) = world.backup(&[]);
+    let (output, _) = fixture.backup(&[]);
     assert!(
-        said.stderr.contains("member db2 is backing up db1/main"),
+        output.stderr.contains("member db2 is backing up db1/main"),
         "{}",
-        said.stderr
+        output.stderr
     );
-    let name = World::end_segment(&world.archiving.server);
-    World::wait_done(&world.standby, &name);
-    assert!(world.archiving.kept().contains(&name));
-    world.archiving.cluster.start_agent(AGENT, None);
-    world.archiving.cluster.wait_connected(AGENT);
-    world.archiving.wait_archived(&name);
-    assert_eq!(world.divergent(), 0);
+    let name = World::end_segment(&fixture.archiving.server);
+    World::wait_done(&fixture.standby, &name);
+    assert!(fixture.archiving.kept().contains(&name));
+    fixture.archiving.cluster.start_agent(AGENT, None);
+    fixture.archiving.cluster.wait_connected(AGENT);
+    fixture.archiving.wait_archived(&name);
+    assert_eq!(fixture.divergent(), 0);
 
-    // The primary is lost. What follows is archived by the standby, and is what a restore comes to.
-    world.archiving.server.stop();
-    world.archiving.cluster.kill_agent(AGENT);
-    assert_eq!(world.standby.query("SELECT pg_promote()"), "t");
-    world
+    // The primary is lost. The promoted standby archives the later WAL, and a restore includes it.
+    fixture.archiving.server.stop();
+    fixture.archiving.cluster.kill_agent(AGENT);
+    assert_eq!(fixture.standby.query("SELECT pg_promote()"), "t");
+    fixture
         .standby
         .execute("CREATE TABLE after AS SELECT i FROM generate_series(1, 1234) i");
-    let name = World::end_segment(&world.standby);
-    World::wait_done(&world.standby, &name);
+    let name = World::end_segment(&fixture.standby);
+    World::wait_done(&fixture.standby, &name);
     assert!(name.starts_with("00000002"), "{name}");
-    let to = world.archiving.path("restored");
-    let _ = world.restore(&to, &["--latest"]).ok();
-    let mut restored = Server::at(&to, &world.archiving.path("restored.socket"));
+    let to = fixture.archiving.path("restored");
+    let _ = fixture.restore(&to, &["--latest"]).ok();
+    let mut restored = Server::at(&to, &fixture.archiving.path("restored.socket"));
     restored.start();
-    wait::until("the server to take writes", || {
+    wait::until("the server to accept writes", || {
         (restored.query("SELECT pg_is_in_recovery()") == "f").then_some(())
     });
     assert_eq!(restored.number("SELECT count(*) FROM after"), 1234);
@@ -279,115 +289,118 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     transfers::check(&restored);
     restored.stop();
 
-    // Who is no member any more is refused, keeps its WAL, and goes on when it is one again.
-    world.set_members("");
-    let name = World::end_segment(&world.standby);
-    let pushed = world.wal(MEMBER, &["push", &format!("pg_wal/{name}")]);
+    // A removed member is refused and keeps its WAL. It resumes archiving when it is added again.
+    fixture.set_members("");
+    let name = World::end_segment(&fixture.standby);
+    let pushed = fixture.wal(MEMBER, &["push", &format!("pg_wal/{name}")]);
     refused(&pushed, "does not serve");
-    let backup = world
+    let backup = fixture
         .archiving
         .cluster
         .ctl(["backup", "run", SOURCE, "--agent", MEMBER]);
     refused(&backup, "does not serve");
-    assert!(!world.archiving.kept().contains(&name));
-    world.set_members(MEMBER);
-    World::wait_done(&world.standby, &name);
-    assert!(world.archiving.kept().contains(&name));
-    world.standby.stop();
-    let _ = world.archiving.cluster.ctl(["verify", "--read-data"]).ok();
+    assert!(!fixture.archiving.kept().contains(&name));
+    fixture.set_members(MEMBER);
+    World::wait_done(&fixture.standby, &name);
+    assert!(fixture.archiving.kept().contains(&name));
+    fixture.standby.stop();
+    let _ = fixture.archiving.cluster.ctl(["verify", "--read-data"]).ok();
 }
 
 #[test]
 fn a_members_spool_keeps_the_tail_open_until_it_says_that_it_is_empty() {
-    let mut world = World::start("spool = \"256MiB\"");
-    world.set_members(MEMBER);
-    world.standby.start();
-    let _ = world.backup(&[]);
-    let name = World::end_segment(&world.archiving.server);
-    World::wait_done(&world.standby, &name);
-    world.archiving.wait_archived(&name);
-    let cluster = &world.archiving.cluster;
-    let tails = || {
+    let mut fixture = World::start("spool = \"256MiB\"");
+    fixture.set_members(MEMBER);
+    fixture.standby.start();
+    let _ = fixture.backup(&[]);
+    let name = World::end_segment(&fixture.archiving.server);
+    World::wait_done(&fixture.standby, &name);
+    fixture.archiving.wait_archived(&name);
+    let cluster = &fixture.archiving.cluster;
+    let spooling_agents = || {
         let rows = cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
         assert_eq!(rows[0]["members"], serde_json::json!([MEMBER]));
         rows[0]["journal"]["spooled_at"].clone()
     };
-    wait::until("the member's spool to be known", || {
-        (tails() == serde_json::json!([MEMBER])).then_some(())
+    wait::until("the member's spool to be registered", || {
+        (spooling_agents() == serde_json::json!([MEMBER])).then_some(())
     });
     assert!(
         cluster.agent(MEMBER).state_dir.join("spool/db1=main").is_dir(),
-        "its spool is not called after the source"
+        "the spool is not named after the source"
     );
-    // It is asked, and says that there is nothing.
+    // The restore queries the member, which reports that its spool is empty.
     wait::until("the member's spool to be empty", || {
-        let to = world.archiving.path("asked");
-        let restored = world.restore(&to, &["--latest"]);
+        let to = fixture.archiving.path("asked");
+        let restored = fixture.restore(&to, &["--latest"]);
         if restored.code == 0 {
             return Some(());
         }
         refused(&restored, MEMBER);
         None
     });
-    // It cannot be asked.
-    world.archiving.cluster.kill_agent(MEMBER);
+    // The restore is refused while the member cannot be queried.
+    fixture.archiving.cluster.kill_agent(MEMBER);
     refused(
-        &world.restore(&world.archiving.path("away"), &["--latest"]),
+        &fixture.restore(&fixture.archiving.path("away"), &["--latest"]),
         MEMBER,
     );
-    // A new process finds its spool by its name.
-    world.archiving.cluster.start_agent(MEMBER, None);
-    world.archiving.cluster.wait_connected(MEMBER);
-    let _ = world.restore(&world.archiving.path("back"), &["--latest"]).ok();
+    // A restarted agent finds its spool by name.
+    fixture.archiving.cluster.start_agent(MEMBER, None);
+    fixture.archiving.cluster.wait_connected(MEMBER);
+    let _ = fixture
+        .restore(&fixture.archiving.path("back"), &["--latest"])
+        .ok();
 
-    // Given up, and no member when it comes back: it goes on telling them, and they take its word once it is one again.
-    world.archiving.cluster.kill_agent(MEMBER);
-    world.set_members("");
+    // The spool is given up, and the agent is no longer a member when it restarts. It keeps trying to register the
+    // spool, and the controllers accept that once it is a member again.
+    fixture.archiving.cluster.kill_agent(MEMBER);
+    fixture.set_members("");
     let give_up = ["journal", "give-up", SOURCE, "--agent", MEMBER];
-    let _ = world.archiving.cluster.ctl(give_up).ok();
-    world.archiving.cluster.start_agent(MEMBER, None);
-    let cluster = &world.archiving.cluster;
+    let _ = fixture.archiving.cluster.ctl(give_up).ok();
+    fixture.archiving.cluster.start_agent(MEMBER, None);
+    let cluster = &fixture.archiving.cluster;
     wait::until("the member to be refused", || {
         let log = cluster.agent_process(MEMBER).tail(100);
         log.contains("may not know the state of the WAL spool")
             .then_some(())
     });
-    world.set_members(MEMBER);
-    wait::until("its spool to be known again", || {
+    fixture.set_members(MEMBER);
+    wait::until("the spool to be registered again", || {
         let rows = cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
         (rows[0]["journal"]["spooled_at"] == serde_json::json!([MEMBER])).then_some(())
     });
-    world.standby.stop();
-    world.archiving.server.stop();
+    fixture.standby.stop();
+    fixture.archiving.server.stop();
 }
 
-/// Puts a file into a server's directory, as if it were its own.
+/// Writes a file into a server's data directory, owned by the server's user.
 fn plant(server: &Server, name: &str, content: &[u8]) {
     let owner = fs::metadata(server.data()).unwrap();
-    let (path, whole) = (server.data().join("planted"), server.data().join(name));
+    let (path, destination) = (server.data().join("planted"), server.data().join(name));
     fs::write(&path, content).unwrap();
     chown(&path, Some(owner.uid()), Some(owner.gid())).unwrap();
-    rustix::fs::rename(path, whole).unwrap();
+    rustix::fs::rename(path, destination).unwrap();
 }
 
 #[test]
 fn all_members_archive_on_after_a_failover() {
-    let mut world = World::start("");
-    let mut third = world
+    let mut fixture = World::start("");
+    let mut third = fixture
         .archiving
         .server
-        .standby(world.archiving.base.path(), "third");
-    join(&mut world.archiving, &third, THIRD, Some(AGENT), "");
-    archive_always(&world.archiving, &third, THIRD);
-    world.set_members(&format!("{MEMBER}, {THIRD}"));
-    world.standby.start();
+        .standby(fixture.archiving.base.path(), "third");
+    join(&mut fixture.archiving, &third, THIRD, Some(AGENT), "");
+    archive_always(&fixture.archiving, &third, THIRD);
+    fixture.set_members(&format!("{MEMBER}, {THIRD}"));
+    fixture.standby.start();
     third.start();
-    let _ = world.backup(&[]);
-    let primary = &world.archiving.server;
-    let ended = World::end_segment(primary);
-    World::wait_done(&third, &ended);
+    let _ = fixture.backup(&[]);
+    let primary = &fixture.archiving.server;
+    let finished = World::end_segment(primary);
+    World::wait_done(&third, &finished);
 
-    // The next segments are files that held others before, on each server another one.
+    // Make the next segments recycled files, with different old content on each server.
     let wal = primary.data().join("pg_wal");
     let mut old: Vec<PathBuf> = fs::read_dir(&wal)
         .unwrap()
@@ -395,60 +408,60 @@ fn all_members_archive_on_after_a_failover() {
         .collect();
     old.retain(|path| path.file_name().unwrap().len() == 24);
     old.sort();
-    let number = u64::from_str_radix(&ended[16..], 16).unwrap();
-    for (server, old) in [primary, &world.standby, &third].into_iter().zip(&old) {
+    let number = u64::from_str_radix(&finished[16..], 16).unwrap();
+    for (server, old) in [primary, &fixture.standby, &third].into_iter().zip(&old) {
         let content = fs::read(old).unwrap();
         for next in number + 2..number + 5 {
-            plant(server, &format!("pg_wal/{}{next:08X}", &ended[..16]), &content);
+            plant(server, &format!("pg_wal/{}{next:08X}", &finished[..16]), &content);
         }
     }
     let _ = World::end_segment(primary);
     primary.execute("CREATE TABLE before AS SELECT 1 AS i");
 
-    // The primary ends in order, and follows its standby from then on, as the third does.
+    // The primary shuts down cleanly. From then on, it and the third server follow the promoted standby.
     let follow = format!(
         "ALTER SYSTEM SET primary_conninfo = '{}'",
-        world.standby.connection()
+        fixture.standby.connection()
     );
     primary.execute(&follow);
     primary.execute("ALTER SYSTEM SET archive_mode = always");
-    world.archiving.server.stop();
-    assert_eq!(world.standby.query("SELECT pg_promote()"), "t");
+    fixture.archiving.server.stop();
+    assert_eq!(fixture.standby.query("SELECT pg_promote()"), "t");
     third.execute(&follow);
     third.execute("SELECT pg_reload_conf()");
-    plant(&world.archiving.server, "standby.signal", b"");
-    world.archiving.server.start();
-    world.standby.execute("CREATE TABLE after AS SELECT 1 AS i");
-    let name = World::end_segment(&world.standby);
+    plant(&fixture.archiving.server, "standby.signal", b"");
+    fixture.archiving.server.start();
+    fixture.standby.execute("CREATE TABLE after AS SELECT 1 AS i");
+    let name = World::end_segment(&fixture.standby);
     assert!(name.starts_with("00000002"), "{name}");
-    for server in [&world.standby, &third, &world.archiving.server] {
+    for server in [&fixture.standby, &third, &fixture.archiving.server] {
         World::wait_done(server, &name);
     }
-    // The segment in which the timeline was left came whole, and from two servers.
-    let left = format!("00000001{}", &name[8..]);
-    assert!(world.archiving.kept().contains(&left), "{left}");
-    let content = |server: &Server| fs::read(server.data().join("pg_wal").join(&left)).unwrap();
-    assert!(content(&third) != content(&world.archiving.server));
-    assert_eq!(world.divergent(), 0);
-    let to = world.archiving.path("restored");
-    let _ = world.restore(&to, &["--latest"]).ok();
-    world.archiving.server.stop();
+    // The segment in which the timeline forked was archived complete, by two servers.
+    let fork_segment = format!("00000001{}", &name[8..]);
+    assert!(fixture.archiving.kept().contains(&fork_segment), "{fork_segment}");
+    let content = |server: &Server| fs::read(server.data().join("pg_wal").join(&fork_segment)).unwrap();
+    assert!(content(&third) != content(&fixture.archiving.server));
+    assert_eq!(fixture.divergent(), 0);
+    let to = fixture.archiving.path("restored");
+    let _ = fixture.restore(&to, &["--latest"]).ok();
+    fixture.archiving.server.stop();
     third.stop();
-    world.standby.stop();
+    fixture.standby.stop();
 }
 
 #[test]
 fn after_a_failover_the_new_primary_is_backed_up_unasked() {
-    let mut world = World::start("");
-    world.set_members(MEMBER);
-    world.standby.start();
-    world.archiving.server.stop();
-    world.standby.execute("SELECT pg_promote()");
-    let said = wait::until("a backup", || {
-        Some(world.archiving.cluster.backup(SOURCE)).filter(|said| said.code == 0)
+    let mut fixture = World::start("");
+    fixture.set_members(MEMBER);
+    fixture.standby.start();
+    fixture.archiving.server.stop();
+    fixture.standby.execute("SELECT pg_promote()");
+    let output = wait::until("a backup", || {
+        Some(fixture.archiving.cluster.backup(SOURCE)).filter(|output| output.code == 0)
     });
     assert!(
-        said.stderr.contains("member db2 is backing up db1/main"),
-        "{said:?}"
+        output.stderr.contains("member db2 is backing up db1/main"),
+        "{output:?}"
     );
 }

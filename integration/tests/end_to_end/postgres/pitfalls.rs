@@ -1,5 +1,5 @@
-//! What newcomers to PostgreSQL backups get wrong, each with the test that shows it right here; and those of these tests that
-//! belong nowhere else.
+//! A checklist of common pitfalls in PostgreSQL backups, each with the tests that cover it. Tests for these pitfalls
+//! that fit no other module are defined here.
 
 use holdfast_integration::{
     harness::{Archiving, Output, Server, archiving::SOURCE},
@@ -12,7 +12,7 @@ use std::{
     process::Command,
 };
 
-/// The facts, and the names of tests somewhere in the workspace.
+/// Each fact, with the names of the tests in the workspace that cover it.
 const FACTS: &[(&str, &[&str])] = &[
     (
         "one session stays open from start to stop; its labels are stored byte for byte and never written into the live directory",
@@ -24,7 +24,7 @@ const FACTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "the control file's checkpoint, timeline, version and system identifier fit the backup, the push and the fetch",
+        "backup, push and fetch check the control file's checkpoint, timeline, version and system identifier",
         &[
             "servers_that_cannot_be_backed_up_are_refused",
             "one_name_has_one_content",
@@ -32,7 +32,7 @@ const FACTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "what belongs to the running server alone is left out or kept empty; unlogged relations keep their first fork",
+        "runtime files are excluded and runtime directories stored empty; unlogged relations keep their init fork",
         &[
             "what_belongs_to_this_server_alone_is_left_out",
             "directories_of_a_running_server_are_kept_empty",
@@ -47,7 +47,7 @@ const FACTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "a torn page is read again, a corrupt one reported with its block; unused pages are valid; numbers go on from file to file",
+        "a torn page is reread, a corrupt one reported with its block; unused pages are valid; block numbers continue across files",
         &[
             "a_page_that_was_being_written_is_read_again_and_is_no_damage",
             "flipped_bytes_are_reported_with_file_and_block_until_they_are_mended",
@@ -66,14 +66,14 @@ const FACTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "a time of change is no proof",
+        "a modification time does not prove that a file is unchanged",
         &[
             "what_changes_while_it_is_read_is_no_news_and_is_read_again_next_time",
             "rewritten_pages_cost_their_bytes_again_and_again",
         ],
     ),
     (
-        "archiving: the same again is well, another content is refused; nothing is acknowledged before it is kept",
+        "archiving: an identical duplicate is accepted, different content is refused; nothing is acknowledged before it is stored",
         &[
             "one_name_has_one_content",
             "the_controller_dies_in_every_phase_of_a_push",
@@ -81,7 +81,7 @@ const FACTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "archiving: histories, partial segments and empty backup histories are kept too; segments are of any size",
+        "archiving: history files, partial segments and empty backup history files are stored too; segment sizes vary",
         &[
             "a_promotion_begins_a_timeline_that_is_followed_or_not",
             "an_empty_backup_history_is_archived",
@@ -89,14 +89,14 @@ const FACTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "archiving: no failure ends with more than 125, and nothing that is ready is renamed",
+        "archiving: no failure exits with a status above 125, and no .ready file is renamed",
         &[
             "no_failure_of_a_push_looks_like_a_signal_and_none_of_a_fetch_like_absence",
             "what_is_taken_along_stays_ready",
         ],
     ),
     (
-        "fetching: only what is surely absent ends with 1; files appear whole",
+        "fetching: exit status 1 means that the file is definitely absent; files appear atomically",
         &[
             "no_failure_of_a_push_looks_like_a_signal_and_none_of_a_fetch_like_absence",
             "what_is_archived_is_kept_and_comes_back",
@@ -104,7 +104,7 @@ const FACTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "recovery: one signal file, one target, none left of another recovery; 'immediate' stays on its timeline",
+        "recovery: one signal file and one target, with none left from an earlier recovery; 'immediate' stays on its timeline",
         &[
             "each_mode_has_its_signal",
             "whatever_stood_there_one_target_is_left",
@@ -120,11 +120,11 @@ const FACTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "WAL that makes a tablespace would be replayed into the origin's own directory",
+        "WAL that creates a tablespace would be replayed into the original server's directory",
         &["wal_that_makes_a_tablespace_is_not_replayed_over_the_origins"],
     ),
     (
-        "a clone does not archive into the archive of its origin; a standby has at least the limits of its primary",
+        "a clone does not write to the original server's archive; a standby has at least the limits of its primary",
         &[
             "a_standby_is_built_from_a_backup_follows_and_takes_over",
             "half_a_cluster_never_starts_and_is_completed_in_place",
@@ -159,80 +159,81 @@ fn collect(dir: &Path, sources: &mut String) {
     }
 }
 
-fn segment(world: &Archiving, rows: u32) -> String {
-    world.server.execute(&format!(
+/// Inserts rows, switches the WAL segment and returns the name of the finished one.
+fn segment(fixture: &Archiving, rows: u32) -> String {
+    fixture.server.execute(&format!(
         "CREATE TABLE IF NOT EXISTS rows (text text); INSERT INTO rows SELECT md5(i::text) FROM generate_series(1, {rows}) i"
     ));
-    let name = world
+    let name = fixture
         .server
         .query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
-    world.server.execute("SELECT pg_switch_wal()");
+    fixture.server.execute("SELECT pg_switch_wal()");
     name
 }
 
-fn fetch(world: &Archiving, name: &str, more: &[&str]) -> (Output, PathBuf) {
-    let dir = world.path("fetched");
+fn fetch(fixture: &Archiving, name: &str, extra_args: &[&str]) -> (Output, PathBuf) {
+    let dir = fixture.path("fetched");
     Server::make_dir(&dir);
     let to = dir.join(name);
     let path = to.to_str().unwrap();
     let mut args = vec!["wal", "fetch", "--fetch-timeout", "1"];
-    args.extend(more);
+    args.extend(extra_args);
     args.extend([name, path]);
-    (world.agent(&args), to)
+    (fixture.agent(&args), to)
 }
 
 #[test]
 fn a_backup_leaves_no_trace_in_the_live_directory() {
-    let world = Archiving::start("");
-    world
+    let fixture = Archiving::start("");
+    fixture
         .server
         .execute("CREATE TABLE filler AS SELECT md5(i::text) FROM generate_series(1, 100000) i");
-    world.cluster.apply(&format!(
+    fixture.cluster.apply(&format!(
         "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\nlimits: {{read_rate: 8MiB}}\n"
     ));
     let sessions = "SELECT string_agg(pid || ' ' || backend_start, ';' ORDER BY pid) FROM pg_stat_activity \
         WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
-    let job = world.cluster.start_backup(SOURCE);
+    let job = fixture.cluster.start_backup(SOURCE);
     let mut seen = Vec::new();
     wait::until("the backup to end", || {
         for name in ["backup_label", "tablespace_map", "backup_manifest"] {
-            assert!(!world.server.data().join(name).exists(), "{name}");
+            assert!(!fixture.server.data().join(name).exists(), "{name}");
         }
-        let now = world.server.query(sessions);
-        if !now.is_empty() && seen.last() != Some(&now) {
-            seen.push(now);
+        let current = fixture.server.query(sessions);
+        if !current.is_empty() && seen.last() != Some(&current) {
+            seen.push(current);
         }
-        let state = world.cluster.job(&job)["state"]
+        let state = fixture.cluster.job(&job)["state"]
             .as_str()
             .unwrap_or_default()
             .to_owned();
         assert_ne!(state, "failed");
         (state == "succeeded").then_some(())
     });
-    // A first one asks which cluster it is.
+    // An additional, earlier session may have identified the cluster.
     assert!(
         (1..=2).contains(&seen.len()),
-        "one session, from the first moment to the last: {seen:?}"
+        "expected one session for the whole backup: {seen:?}"
     );
     assert_eq!(
-        world.server.number("SELECT count(*) FROM pg_replication_slots"),
+        fixture.server.number("SELECT count(*) FROM pg_replication_slots"),
         0
     );
 }
 
 #[test]
 fn a_cluster_that_its_group_may_read_comes_back_so() {
-    let mut world = Archiving::start("");
-    world.server.stop();
+    let mut fixture = Archiving::start("");
+    fixture.server.stop();
     let mut command = Command::new("chmod");
-    command.args(["-R", "g+rX"]).arg(world.server.data());
+    command.args(["-R", "g+rX"]).arg(fixture.server.data());
     let _ = Output::of(command).ok();
-    world.server.start();
-    let _ = world.cluster.backup(SOURCE).ok();
-    let to = world.path("restored");
-    let _ = world.cluster.restore(&format!("{SOURCE}@latest"), &to).ok();
+    fixture.server.start();
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    let to = fixture.path("restored");
+    let _ = fixture.cluster.restore(&format!("{SOURCE}@latest"), &to).ok();
     assert_eq!(fs::metadata(&to).unwrap().mode() & 0o7777, 0o750);
-    let mut restored = Server::at(&to, &world.path("restored.socket"));
+    let mut restored = Server::at(&to, &fixture.path("restored.socket"));
     restored.start();
     assert_eq!(restored.query("SHOW data_directory_mode"), "0750");
     restored.stop();
@@ -240,73 +241,77 @@ fn a_cluster_that_its_group_may_read_comes_back_so() {
 
 #[test]
 fn an_empty_backup_history_is_archived() {
-    let mut world = Archiving::start("");
-    let name = segment(&world, 100);
-    world.wait_archived(&name);
-    world.server.stop();
+    let mut fixture = Archiving::start("");
+    let name = segment(&fixture, 100);
+    fixture.wait_archived(&name);
+    fixture.server.stop();
     let history = format!("{name}.00000028.backup");
-    let path = world.server.data().join("pg_wal").join(&history);
+    let path = fixture.server.data().join("pg_wal").join(&history);
     fs::write(&path, b"").unwrap();
-    let owner = fs::metadata(world.server.data()).unwrap();
+    let owner = fs::metadata(fixture.server.data()).unwrap();
     std::os::unix::fs::chown(&path, Some(owner.uid()), Some(owner.gid())).unwrap();
-    let _ = world.agent(&["wal", "push", &format!("pg_wal/{history}")]).ok();
-    let (fetched, to) = fetch(&world, &history, &[]);
+    let _ = fixture.agent(&["wal", "push", &format!("pg_wal/{history}")]).ok();
+    let (fetched, to) = fetch(&fixture, &history, &[]);
     let _ = fetched.ok();
     assert_eq!(fs::read(to).unwrap(), b"");
 }
 
 #[test]
 fn no_failure_of_a_push_looks_like_a_signal_and_none_of_a_fetch_like_absence() {
-    let mut world = Archiving::start("");
-    let name = segment(&world, 100);
-    world.wait_archived(&name);
-    world.server.stop();
+    let mut fixture = Archiving::start("");
+    let name = segment(&fixture, 100);
+    fixture.wait_archived(&name);
+    fixture.server.stop();
     let path = format!("pg_wal/{name}");
-    let push = |world: &Archiving, args: &[&str]| {
-        let output = world.agent(&[&["wal", "push"], args].concat());
+    let assert_push_fails = |fixture: &Archiving, args: &[&str]| {
+        let output = fixture.agent(&[&["wal", "push"], args].concat());
         assert!(
             (1..=125).contains(&output.code),
-            "{args:?} ended with {}",
+            "{args:?} exited with {}",
             output.code
         );
-        assert!(!output.stderr.is_empty(), "{args:?} says nothing");
+        assert!(!output.stderr.is_empty(), "{args:?} printed no error");
     };
-    push(&world, &["pg_wal/0000000100000000000000EE"]);
-    push(&world, &["pg_wal"]);
-    push(&world, &[]);
-    push(&world, &["--source", "other", &path]);
-    push(&world, &["--socket", "/nowhere/at/all", &path]);
-    let fails = |world: &Archiving, name: &str, more: &[&str]| {
-        let (output, to) = fetch(world, name, more);
-        assert!(output.code >= 126, "{name} {more:?} ended with {}", output.code);
-        assert!(!to.exists(), "{name} {more:?} left a file");
+    assert_push_fails(&fixture, &["pg_wal/0000000100000000000000EE"]);
+    assert_push_fails(&fixture, &["pg_wal"]);
+    assert_push_fails(&fixture, &[]);
+    assert_push_fails(&fixture, &["--source", "other", &path]);
+    assert_push_fails(&fixture, &["--socket", "/nowhere/at/all", &path]);
+    let assert_fetch_fails = |fixture: &Archiving, name: &str, extra_args: &[&str]| {
+        let (output, to) = fetch(fixture, name, extra_args);
+        assert!(
+            output.code >= 126,
+            "{name} {extra_args:?} exited with {}",
+            output.code
+        );
+        assert!(!to.exists(), "{name} {extra_args:?} left a file");
     };
-    fails(&world, &name, &["--socket", "/nowhere/at/all"]);
-    fails(&world, &name, &["--source", "other"]);
-    let (absent, _) = fetch(&world, "0000000100000000000000EE", &[]);
+    assert_fetch_fails(&fixture, &name, &["--socket", "/nowhere/at/all"]);
+    assert_fetch_fails(&fixture, &name, &["--source", "other"]);
+    let (absent, _) = fetch(&fixture, "0000000100000000000000EE", &[]);
     assert_eq!(absent.code, 1, "{}", absent.stderr);
-    world.cluster.stop_controller();
-    fails(&world, "0000000100000000000000EE", &[]);
-    fails(&world, &name, &[]);
-    world
+    fixture.cluster.stop_controller();
+    assert_fetch_fails(&fixture, "0000000100000000000000EE", &[]);
+    assert_fetch_fails(&fixture, &name, &[]);
+    fixture
         .cluster
         .kill_agent(holdfast_integration::harness::archiving::AGENT);
-    push(&world, &[&path]);
-    fails(&world, &name, &[]);
+    assert_push_fails(&fixture, &[&path]);
+    assert_fetch_fails(&fixture, &name, &[]);
 }
 
 #[test]
 fn what_is_taken_along_stays_ready() {
-    let mut world = Archiving::start("");
-    let first = segment(&world, 100);
-    world.wait_archived(&first);
-    world
+    let mut fixture = Archiving::start("");
+    let first = segment(&fixture, 100);
+    fixture.wait_archived(&first);
+    fixture
         .server
         .execute("ALTER SYSTEM SET archive_command = '/bin/false'");
-    world.server.execute("SELECT pg_reload_conf()");
-    let names: Vec<String> = (0..4).map(|_| segment(&world, 100)).collect();
-    world.server.stop();
-    let status = world.server.data().join("pg_wal/archive_status");
+    fixture.server.execute("SELECT pg_reload_conf()");
+    let names: Vec<String> = (0..4).map(|_| segment(&fixture, 100)).collect();
+    fixture.server.stop();
+    let status = fixture.server.data().join("pg_wal/archive_status");
     let ready = || {
         let mut found: Vec<(String, i64)> = fs::read_dir(&status)
             .unwrap()
@@ -324,33 +329,36 @@ fn what_is_taken_along_stays_ready() {
     };
     let before = ready();
     assert!(before.len() >= names.len(), "{before:?}");
-    let _ = world
+    let _ = fixture
         .agent(&["wal", "push", &format!("pg_wal/{}", names[0])])
         .ok();
-    let kept = world.kept();
-    assert!(kept.contains(&names[1]), "taken along: {kept:?}");
+    let archived = fixture.kept();
+    assert!(
+        archived.contains(&names[1]),
+        "the next segment was not pushed ahead: {archived:?}"
+    );
     assert_eq!(ready(), before);
     assert_eq!(fs::metadata(status).unwrap().permissions().mode() & 0o777, 0o700);
 }
 
 #[test]
 fn wal_that_makes_a_tablespace_is_not_replayed_over_the_origins() {
-    let mut world = Archiving::start("");
-    let _ = world.cluster.backup(SOURCE).ok();
-    let late = world.path("late");
+    let mut fixture = Archiving::start("");
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    let late = fixture.path("late");
     Server::make_dir(&late);
-    world
+    fixture
         .server
         .execute(&format!("CREATE TABLESPACE late LOCATION '{}'", late.display()));
-    world
+    fixture
         .server
         .execute("CREATE TABLE kept TABLESPACE late AS SELECT i FROM generate_series(1, 1000) i");
-    world.archive_all();
-    let to = world.path("beside");
-    let restore = |more: &[&str]| {
+    fixture.archive_all();
+    let to = fixture.path("beside");
+    let restore = |extra_args: &[&str]| {
         let mut args = vec!["restore", SOURCE, "--to", to.to_str().unwrap()];
-        args.extend(more);
-        world.cluster.ctl(args)
+        args.extend(extra_args);
+        fixture.cluster.ctl(args)
     };
     let refused = restore(&[]);
     assert_eq!(refused.code, 11, "{}", refused.stderr);
@@ -359,20 +367,27 @@ fn wal_that_makes_a_tablespace_is_not_replayed_over_the_origins() {
         "{}",
         refused.stderr
     );
-    assert!(!to.join("global/pg_control").exists(), "no server starts from it");
-    assert_eq!(restore(&["--in-place"]).code, 11, "nor after another try");
-    world.server.execute("CHECKPOINT");
-    assert_eq!(world.server.number("SELECT count(*) FROM kept"), 1000);
+    assert!(
+        !to.join("global/pg_control").exists(),
+        "the refused restore must not be startable"
+    );
+    assert_eq!(
+        restore(&["--in-place"]).code,
+        11,
+        "a second attempt must be refused too"
+    );
+    fixture.server.execute("CHECKPOINT");
+    assert_eq!(fixture.server.number("SELECT count(*) FROM kept"), 1000);
 
-    // Where nothing lies it is made.
-    world.server.stop();
-    rustix::fs::rename(&late, world.path("away")).unwrap();
+    // Once the original location is empty, the tablespace is created there.
+    fixture.server.stop();
+    rustix::fs::rename(&late, fixture.path("away")).unwrap();
     Server::make_dir(&late);
-    let _ = world
+    let _ = fixture
         .cluster
         .ctl(["restore", SOURCE, "--in-place", "--to", to.to_str().unwrap()])
         .ok();
-    let mut restored = Server::at(&to, &world.path("restored.socket"));
+    let mut restored = Server::at(&to, &fixture.path("restored.socket"));
     restored.start();
     assert_eq!(restored.number("SELECT count(*) FROM kept"), 1000);
     restored.stop();

@@ -1,5 +1,5 @@
-//! A cluster is backed up where it is replayed: what comes back is whole, goes on through the primary's archive, and a standby
-//! that is promoted meanwhile never makes a snapshot.
+//! Tests backups taken from a PostgreSQL standby. The backup is consistent, and replay can continue from it through the
+//! primary's archive. A standby that is promoted during the backup never produces a snapshot.
 
 use holdfast_integration::{
     harness::{
@@ -11,7 +11,7 @@ use holdfast_integration::{
 };
 use std::{fs::File, io::Write as _, path::Path};
 
-/// A primary that archives, its standby, and a source that is backed up from the latter.
+/// An archiving primary, its standby, and a source that is backed up from the standby.
 struct World {
     archiving: Archiving,
     standby: Server,
@@ -26,7 +26,7 @@ impl World {
         standby.start();
         let config = &archiving.cluster.agent(AGENT).config;
         let text = std::fs::read_to_string(config).unwrap();
-        // The standby's files too.
+        // Allow the agent to read the standby's files too.
         let text = text.replacen(
             &format!("{:?}", primary.data()),
             &format!("{:?}, {:?}", primary.data(), standby.data()),
@@ -41,9 +41,9 @@ impl World {
         archiving.cluster.kill_agent(AGENT);
         archiving.cluster.start_agent(AGENT, None);
         archiving.cluster.wait_connected(AGENT);
-        let world = Self { archiving, standby };
-        world.apply(SOURCE);
-        world
+        let fixture = Self { archiving, standby };
+        fixture.apply(SOURCE);
+        fixture
     }
 
     fn apply(&self, source: &str) {
@@ -56,16 +56,16 @@ impl World {
         transfers::count(&self.archiving.server)
     }
 
-    /// Waits until the standby has all that is committed.
+    /// Waits until the standby has replayed every commit.
     fn catch_up(&self) {
         let lsn = self.archiving.server.query("SELECT pg_current_wal_flush_lsn()");
         wait::until("the standby to replay", || {
-            let has = format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'");
-            (self.standby.query(&has) == "t").then_some(())
+            let has_replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'");
+            (self.standby.query(&has_replayed) == "t").then_some(())
         });
     }
 
-    /// Backs up; the snapshot, and how many transfers the standby had before.
+    /// Runs a backup. Returns the snapshot ID and the number of transfers that the standby had before the backup.
     fn backup(&self) -> (String, i64) {
         let before = transfers::count(&self.standby);
         let cluster = &self.archiving.cluster;
@@ -77,16 +77,16 @@ impl World {
         (new.remove(0), before)
     }
 
-    fn restore(&self, what: &str, to: &Path, more: &[&str]) -> Output {
-        let fixed = ["restore", what, "--to", to.to_str().unwrap()];
-        self.archiving.cluster.ctl(fixed.iter().chain(more))
+    fn restore(&self, selector: &str, to: &Path, extra_args: &[&str]) -> Output {
+        let fixed = ["restore", selector, "--to", to.to_str().unwrap()];
+        self.archiving.cluster.ctl(fixed.iter().chain(extra_args))
     }
 
-    /// Starts a server on a restored directory, looks at everything that must hold, and ends it; how many transfers it has.
+    /// Starts a server on a restored directory, checks its contents, and stops it. Returns its number of transfers.
     fn check(&self, to: &Path) -> i64 {
         let mut server = Server::at(to, &self.archiving.path("restored.socket"));
         server.start();
-        wait::until("the server to take writes", || {
+        wait::until("the server to accept writes", || {
             (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
         });
         let count = transfers::count(&server);
@@ -95,91 +95,95 @@ impl World {
         count
     }
 
-    /// No slot and no session of a backup is left on the standby.
+    /// Waits until no replication slot or session of a backup remains on the standby.
     fn assert_untouched(&self) {
-        wait::until("the standby to be as before", || {
-            let left = self.standby.number(
+        wait::until("the backup to release its slot and session", || {
+            let leftovers = self.standby.number(
                 "SELECT (SELECT count(*) FROM pg_replication_slots) + \
                         (SELECT count(*) FROM pg_stat_activity WHERE application_name = 'holdfast')",
             );
-            (left == 0).then_some(())
+            (leftovers == 0).then_some(())
         });
     }
 }
 
 #[test]
 fn a_standbys_backup_is_whole_and_goes_on_through_the_primarys_archive() {
-    let mut world = World::start();
-    let workload = world.archiving.workload(4, 300);
+    let mut fixture = World::start();
+    let workload = fixture.archiving.workload(4, 300);
     let mut backups = Vec::new();
     for _ in 0..2 {
-        let moved = world.transfers() + 100;
-        wait::until("money to move", || (world.transfers() >= moved).then_some(()));
-        backups.push(world.backup());
-        world.assert_untouched();
+        let goal = fixture.transfers() + 100;
+        wait::until("more transfers to commit", || {
+            (fixture.transfers() >= goal).then_some(())
+        });
+        backups.push(fixture.backup());
+        fixture.assert_untouched();
     }
     assert!(workload.exited().is_none(), "{}", workload.tail(20));
 
-    // By itself, before the segment of its end is archived.
+    // Each backup restores on its own, before its last segment is archived.
     for (id, committed) in &backups {
-        let to = world.archiving.path(&format!("end-{id}"));
-        let _ = world.restore(&format!("{SOURCE}@{id}"), &to, &[]).ok();
-        let found = world.check(&to);
+        let to = fixture.archiving.path(&format!("end-{id}"));
+        let _ = fixture.restore(&format!("{SOURCE}@{id}"), &to, &[]).ok();
+        let found = fixture.check(&to);
         assert!(found >= *committed, "{found} transfers of {committed}");
     }
     workload.kill();
-    world.catch_up();
-    let all = world.transfers();
-    world.archiving.archive_all();
+    fixture.catch_up();
+    let total_transfers = fixture.transfers();
+    fixture.archiving.archive_all();
 
-    // The archived segment counts, not the one that is whole up to the backup's end.
+    // Replay uses the archived segment, not the backup's copy, which is valid only up to the backup's end.
     for (id, _) in &backups {
-        let to = world.archiving.path(&format!("all-{id}"));
-        let _ = world.restore(&format!("{SOURCE}@{id}"), &to, &["--latest"]).ok();
-        assert_eq!(world.check(&to), all);
+        let to = fixture.archiving.path(&format!("all-{id}"));
+        let _ = fixture
+            .restore(&format!("{SOURCE}@{id}"), &to, &["--latest"])
+            .ok();
+        assert_eq!(fixture.check(&to), total_transfers);
     }
     let (id, committed) = &backups[1];
-    let to = world.archiving.path("immediate");
-    let _ = world
+    let to = fixture.archiving.path("immediate");
+    let _ = fixture
         .restore(&format!("{SOURCE}@{id}"), &to, &["--immediate"])
         .ok();
-    let found = world.check(&to);
-    assert!((*committed..=all).contains(&found), "{found}");
-    let _ = world.archiving.cluster.ctl(["verify", "--read-data"]).ok();
+    let found = fixture.check(&to);
+    assert!((*committed..=total_transfers).contains(&found), "{found}");
+    let _ = fixture.archiving.cluster.ctl(["verify", "--read-data"]).ok();
 
-    // A second source of the same cluster is not backed up beside the first.
-    world.apply("db1/again");
-    let agent = world.archiving.cluster.agent_process(AGENT);
+    // A second source of the same cluster is not backed up at the same time as the first.
+    fixture.apply("db1/again");
+    let agent = fixture.archiving.cluster.agent_process(AGENT);
     let mark = agent.mark();
-    let _ = world.archiving.cluster.ctl(["backup", "run", SOURCE]).ok();
+    let _ = fixture.archiving.cluster.ctl(["backup", "run", SOURCE]).ok();
     agent.wait_for_phase(mark, "backup-start");
     agent.suspend();
-    let _ = world
+    let _ = fixture
         .archiving
         .cluster
         .ctl(["backup", "run", SOURCE])
         .expect_code(11);
     agent.resume();
-    world.standby.stop();
-    world.archiving.server.stop();
+    fixture.standby.stop();
+    fixture.archiving.server.stop();
 }
 
 #[test]
 fn a_standby_that_is_promoted_meanwhile_makes_no_snapshot() {
-    let mut world = World::start();
-    let (first, _) = world.backup();
-    let cluster = &world.archiving.cluster;
-    world.archiving.server.execute(
+    let mut fixture = World::start();
+    let (first, _) = fixture.backup();
+    let cluster = &fixture.archiving.cluster;
+    fixture.archiving.server.execute(
         "CREATE TABLE filler AS SELECT i, md5(random()::text) AS text FROM generate_series(1, 200000) i",
     );
-    world.catch_up();
+    fixture.catch_up();
     let agent = cluster.agent_process(AGENT);
     let mark = agent.mark();
     let refused = std::thread::scope(|scope| {
         let backup = scope.spawn(|| cluster.backup(SOURCE));
         agent.wait_for_phase(mark, "upload");
         agent.suspend();
-        assert_eq!(world.standby.query("SELECT pg_promote()"), "t");
+        assert_eq!(fixture.standby.query("SELECT pg_promote()"), "t");
         agent.resume();
         backup.join().unwrap()
     });
@@ -191,12 +195,12 @@ fn a_standby_that_is_promoted_meanwhile_makes_no_snapshot() {
         refused.stderr
     );
     assert_eq!(cluster.snapshots(SOURCE), [first]);
-    world.assert_untouched();
+    fixture.assert_untouched();
 
-    let (id, _) = world.backup();
-    let to = world.archiving.path("promoted");
-    let _ = world.restore(&format!("{SOURCE}@{id}"), &to, &[]).ok();
-    let _ = world.check(&to);
+    let (id, _) = fixture.backup();
+    let to = fixture.archiving.path("promoted");
+    let _ = fixture.restore(&format!("{SOURCE}@{id}"), &to, &[]).ok();
+    let _ = fixture.check(&to);
     let label = cluster
         .ctl([
             "cat",
@@ -206,6 +210,6 @@ fn a_standby_that_is_promoted_meanwhile_makes_no_snapshot() {
         .ok()
         .text();
     assert!(label.contains("START TIMELINE: 2"), "{label}");
-    world.standby.stop();
-    world.archiving.server.stop();
+    fixture.standby.stop();
+    fixture.archiving.server.stop();
 }

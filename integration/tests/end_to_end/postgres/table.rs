@@ -1,4 +1,4 @@
-//! One table, or some of its rows, restored from a physical backup into the running server.
+//! Tests restoring one table, or some of its rows, from a physical backup into the running server.
 
 use crate::sources::redis::assert_reports;
 use holdfast_integration::harness::{Archiving, Output, Process, archiving::SOURCE, entries, transfers};
@@ -82,7 +82,7 @@ fn a_dropped_table_and_deleted_rows_return_while_the_server_takes_writes() {
     assert_reports(restore("shop.orders", &["--where", "id <= 20"]), 1, "obstacle");
     server.execute("ALTER TABLE shop.orders DROP CONSTRAINT obstacle");
 
-    // So does Ctrl-C, here while the restore waits for a lock.
+    // Ctrl-C also rolls everything back. Here it arrives while the restore waits for a lock.
     let _holder = server.hold("postgres", "LOCK shop.orders IN SHARE MODE");
     server.wait_for_session("wait_event = 'PgSleep'");
     let interrupted = Process::start(

@@ -1,4 +1,5 @@
-//! A test restore tells the truth of a snapshot, and leaves nothing behind, whatever happens to it.
+//! Tests that a PostgreSQL test restore gives a correct verdict on a snapshot, and cleans up even if it is killed or
+//! cancelled.
 
 use holdfast_integration::{
     harness::{
@@ -19,21 +20,24 @@ struct World {
 }
 
 impl World {
-    /// A server that archives, with a tablespace and databases, and an agent that may try restores.
+    /// Starts an archiving server with a tablespace and several databases, and an agent that may run test restores.
     fn start() -> Self {
         let archiving = Archiving::start("");
-        let (scratch, space) = (archiving.path("scratch"), archiving.path("space"));
-        Server::make_dir(&space);
-        let mut this = Self { archiving, scratch };
-        this.configure(|config, this| {
-            config.insert("scratch".into(), this.scratch.to_str().unwrap().into());
-            let base = this.archiving.base.path().to_str().unwrap();
+        let (scratch, tablespace) = (archiving.path("scratch"), archiving.path("space"));
+        Server::make_dir(&tablespace);
+        let mut fixture = Self { archiving, scratch };
+        fixture.configure(|config, fixture| {
+            config.insert("scratch".into(), fixture.scratch.to_str().unwrap().into());
+            let base = fixture.archiving.base.path().to_str().unwrap();
             config.insert("allow".into(), vec![base].into());
         });
-        let server = &this.archiving.server;
-        server.execute(&format!("CREATE TABLESPACE space LOCATION '{}'", space.display()));
+        let server = &fixture.archiving.server;
+        server.execute(&format!(
+            "CREATE TABLESPACE space LOCATION '{}'",
+            tablespace.display()
+        ));
         server.execute("CREATE DATABASE shop");
-        // Settings that come with the cluster, and would end every session or check.
+        // These settings are restored with the cluster, and would break every session or check unless overridden.
         server.execute(
             "ALTER DATABASE shop SET default_transaction_read_only = on;
              ALTER DATABASE shop SET statement_timeout = 1",
@@ -41,10 +45,10 @@ impl World {
         server.execute("ALTER DATABASE shop SET session_preload_libraries = 'nowhere'");
         transfers::make(server, "TABLESPACE space");
         server.execute("INSERT INTO transfers (a, b, n) SELECT 1, 1, 0 FROM generate_series(1, 1000)");
-        this
+        fixture
     }
 
-    /// Changes the agent's configuration, and starts it anew.
+    /// Changes the agent's configuration and restarts the agent.
     fn configure(&mut self, change: impl FnOnce(&mut toml::Table, &Self)) {
         let path = self.archiving.cluster.agent(AGENT).config.clone();
         let mut config: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
@@ -67,8 +71,9 @@ impl World {
         new.remove(0)
     }
 
-    /// Writes a byte into a relation's file, and turns checksums off: nobody sees it until the page is used.
-    fn damage(&mut self, relation: &str, at: usize, byte: u8) {
+    /// Overwrites one byte of a relation's file and disables checksums, so that the damage goes unnoticed until the
+    /// page is used.
+    fn damage(&mut self, relation: &str, offset: usize, byte: u8) {
         let server = &mut self.archiving.server;
         server.execute("CHECKPOINT");
         let file = server.query(&format!("SELECT pg_relation_filepath('{relation}')"));
@@ -78,15 +83,15 @@ impl World {
         let _ = Output::of(disable).ok();
         let path = server.data().join(file);
         let mut bytes = fs::read(&path).unwrap();
-        bytes[at] = byte;
+        bytes[offset] = byte;
         fs::write(&path, bytes).unwrap();
         server.start();
     }
 
-    fn try_restore(&self, what: &str) -> Output {
+    fn try_restore(&self, selector: &str) -> Output {
         self.archiving
             .cluster
-            .ctl(["verify", what, "--test-restore", "--wait", "-o", "json"])
+            .ctl(["verify", selector, "--test-restore", "--wait", "-o", "json"])
     }
 
     fn begin(&self) -> String {
@@ -94,7 +99,7 @@ impl World {
         started.ok().text().trim().to_owned()
     }
 
-    /// Processes that work in the scratch directory.
+    /// The processes whose working directory is in the scratch directory.
     fn processes(&self) -> Vec<PathBuf> {
         let works_in = |process: &PathBuf| fs::read_link(process.join("cwd")).ok();
         let mut all = entries(Path::new("/proc"));
@@ -103,14 +108,14 @@ impl World {
     }
 
     fn wait_for_nothing_left(&self) {
-        wait::until("nothing to be left of the test restore", || {
+        wait::until("the test restore to be cleaned up", || {
             (entries(&self.scratch).is_empty() && self.processes().is_empty()).then_some(())
         });
     }
 
     fn described(&self, kind: &str, name: &str) -> Value {
-        let described = ["describe", kind, name, "-o", "json"];
-        self.archiving.cluster.ctl(described).ok().rows().remove(0)
+        let args = ["describe", kind, name, "-o", "json"];
+        self.archiving.cluster.ctl(args).ok().rows().remove(0)
     }
 }
 
@@ -122,9 +127,9 @@ fn state_of<'a>(test: &'a Value, check: &str) -> &'a Value {
 
 #[test]
 fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
-    let mut world = World::start();
+    let mut fixture = World::start();
     // Checking this index reads a setting that exists only if the library is preloaded.
-    let server = &mut world.archiving.server;
+    let server = &mut fixture.archiving.server;
     server.execute("ALTER SYSTEM SET shared_preload_libraries = pg_stat_statements");
     server.stop();
     server.start();
@@ -133,20 +138,20 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
              AS $$ SELECT $1 < current_setting('pg_stat_statements.max')::int $$;
          CREATE INDEX ON transfers (is_tracked(n))",
     );
-    let good = world.backup();
-    world
+    let good = fixture.backup();
+    fixture
         .archiving
         .server
         .execute("INSERT INTO transfers (a, b, n) SELECT 1, 1, 0 FROM generate_series(1, 234)");
-    world.archiving.archive_all();
-    let rows = world
+    fixture.archiving.archive_all();
+    let rows = fixture
         .archiving
         .server
         .number("SELECT (SELECT count(*) FROM transfers) + (SELECT count(*) FROM accounts)");
 
-    let done = world.try_restore(SOURCE).ok().json();
-    let test = &done["test"];
-    assert_eq!(test["verdict"], "ok", "{done:#}");
+    let job_report = fixture.try_restore(SOURCE).ok().json();
+    let test = &job_report["test"];
+    assert_eq!(test["verdict"], "ok", "{job_report:#}");
     for check in [
         "recovery",
         "checksums",
@@ -155,55 +160,55 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
         "indexes",
         "rows",
     ] {
-        assert_eq!(*state_of(test, check), "ok", "{check}: {done:#}");
+        assert_eq!(*state_of(test, check), "ok", "{check}: {job_report:#}");
     }
-    // What came behind the backup is there; the unlogged table is empty after recovery.
-    assert_eq!(test["rows"], rows, "{done:#}");
+    // The rows written after the backup are included. The unlogged table is empty after WAL replay.
+    assert_eq!(test["rows"], rows, "{job_report:#}");
     assert_eq!(
         (&test["databases"], &test["tables"]),
         (&4.into(), &3.into()),
-        "{done:#}"
+        "{job_report:#}"
     );
-    assert_eq!(test["recovered"]["timeline"], 2, "{done:#}");
-    assert!(test["recovered"]["last_commit_at"].is_string(), "{done:#}");
-    world.wait_for_nothing_left();
+    assert_eq!(test["recovered"]["timeline"], 2, "{job_report:#}");
+    assert!(test["recovered"]["last_commit_at"].is_string(), "{job_report:#}");
+    fixture.wait_for_nothing_left();
 
-    // For people.
-    let told = world
+    // Check the human-readable output.
+    let output = fixture
         .archiving
         .cluster
         .ctl(["verify", SOURCE, "--test-restore", "--wait"])
         .ok();
-    eprintln!("{}{}", told.text(), told.stderr);
+    eprintln!("{}{}", output.text(), output.stderr);
     for part in [
         ": ok\n",
         "on timeline 2",
         "4 databases, 3 user tables",
         "amcheck      ok",
     ] {
-        assert!(told.text().contains(part), "{part}: {}", told.text());
+        assert!(output.text().contains(part), "{part}: {}", output.text());
     }
 
-    // The end of the backup alone, from where the server goes on along a timeline of its own.
-    let done = world.try_restore(&format!("{SOURCE}@{good}")).ok().json();
-    assert_eq!(done["test"]["recovered"]["timeline"], 2, "{done:#}");
-    assert_eq!(done["test"]["rows"], rows - 234, "{done:#}");
+    // A named snapshot is replayed only to the end of the backup, where the server starts a new timeline.
+    let job_report = fixture.try_restore(&format!("{SOURCE}@{good}")).ok().json();
+    assert_eq!(job_report["test"]["recovered"]["timeline"], 2, "{job_report:#}");
+    assert_eq!(job_report["test"]["rows"], rows - 234, "{job_report:#}");
 
-    // It is remembered, also by a controller that was started anew.
-    world.archiving.cluster.stop_controller();
-    world.archiving.cluster.start_controller(None);
-    world.archiving.cluster.wait_ready();
-    world.archiving.cluster.wait_connected(AGENT);
+    // The result is recorded, and survives a controller restart.
+    fixture.archiving.cluster.stop_controller();
+    fixture.archiving.cluster.start_controller(None);
+    fixture.archiving.cluster.wait_ready();
+    fixture.archiving.cluster.wait_connected(AGENT);
     for (kind, name) in [("snapshots", good.as_str()), ("sources", SOURCE)] {
-        let test = &world.described(kind, name)["last_test"];
+        let test = &fixture.described(kind, name)["last_test"];
         assert_eq!(
             (&test["verdict"], &test["snapshot"]),
             (&"ok".into(), &good.as_str().into()),
             "{test:#}"
         );
-        assert_eq!(test["job"], done["id"], "{test:#}");
+        assert_eq!(test["job"], job_report["id"], "{test:#}");
     }
-    let wide = world
+    let wide = fixture
         .archiving
         .cluster
         .ctl(["get", "snapshots", "-o", "wide"])
@@ -211,18 +216,19 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
         .text();
     assert!(wide.contains("TESTED") && wide.contains("ok 20"), "{wide}");
 
-    // Things that are wrong in the cluster itself, one of them a damaged page of an index.
-    let server = &world.archiving.server;
+    // Create defects in the source cluster itself, including a damaged index page.
+    let server = &fixture.archiving.server;
     server.execute(
         "ALTER TABLE accounts ADD CONSTRAINT positive CHECK (balance > -1000000) NOT VALID;
          CREATE INDEX never_ready ON transfers (n);
          UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'never_ready'::regclass;
          CHECKPOINT",
     );
-    // The level of the first page behind the meta page, in its last 16 bytes: a leaf is at level 0.
-    world.damage("accounts_pkey", 2 * 8192 - 8, 77);
-    let bad = world.backup();
-    let found = world
+    // Corrupt the level of the first page after the meta page. It is stored in the page's last 16 bytes, and is 0 for a
+    // leaf.
+    fixture.damage("accounts_pkey", 2 * 8192 - 8, 77);
+    let bad = fixture.backup();
+    let found = fixture
         .try_restore(&format!("{SOURCE}@{bad}"))
         .expect_code(4)
         .json();
@@ -233,44 +239,48 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
     );
     assert_eq!(test["findings"], 3, "{found:#}");
     let findings = found["findings"].as_array().unwrap();
-    for what in ["postgres.public.accounts_pkey", "positive", "never_ready"] {
-        let is_named = |finding: &Value| finding["what"].as_str().unwrap().contains(what);
-        assert!(findings.iter().any(is_named), "{what}: {found:#}");
+    for subject in ["postgres.public.accounts_pkey", "positive", "never_ready"] {
+        let is_named = |finding: &Value| finding["what"].as_str().unwrap().contains(subject);
+        assert!(findings.iter().any(is_named), "{subject}: {found:#}");
     }
     for check in ["amcheck", "constraints", "indexes"] {
         assert_eq!(*state_of(test, check), "findings", "{found:#}");
     }
     assert_eq!(*state_of(test, "checksums"), "not-run", "{found:#}");
-    let described = world.archiving.cluster.ctl(["describe", "snapshots", &bad]).ok();
+    let described = fixture
+        .archiving
+        .cluster
+        .ctl(["describe", "snapshots", &bad])
+        .ok();
     eprintln!("{}", described.text());
-    let jobs = world.archiving.cluster.ctl(["get", "jobs"]).ok().text();
+    let jobs = fixture.archiving.cluster.ctl(["get", "jobs"]).ok().text();
     assert!(jobs.contains("3 findings"), "{jobs}");
-    world.wait_for_nothing_left();
-    world.archiving.server.stop();
+    fixture.wait_for_nothing_left();
+    fixture.archiving.server.stop();
 }
 
 #[test]
 fn rows_are_counted_in_tables_and_another_hosts_order_is_no_damage() {
-    let mut world = World::start();
-    let server = &world.archiving.server;
+    let mut fixture = World::start();
+    let server = &fixture.archiving.server;
     server.execute(
         "CREATE COLLATION elsewhere (provider = icu, locale = 'de');
          CREATE TABLE words AS SELECT 'a' || i AS word FROM generate_series(1, 300) i;
          CREATE INDEX by_word ON words (word COLLATE elsewhere)",
     );
-    // As if this host had another version of ICU, for which a2 comes before a10.
+    // Simulate a host with another ICU version, in which a2 sorts before a10.
     server.execute(
         "UPDATE pg_collation SET colliculocale = 'de-u-kn-true', collversion = '1' WHERE collname = 'elsewhere'",
     );
-    // An index of it alone could answer how many rows it has.
+    // An index-only scan could count this table's rows without reading its pages.
     server.execute(
         "CREATE TABLE wide AS SELECT i, repeat('x', 500) AS text FROM generate_series(1, 1000) i;
          CREATE INDEX ON wide (i)",
     );
     server.execute("VACUUM ANALYZE wide");
-    let _ = world.backup();
-    let done = world.try_restore(SOURCE).ok().json();
-    let test = &done["test"];
+    let _ = fixture.backup();
+    let job_report = fixture.try_restore(SOURCE).ok().json();
+    let test = &job_report["test"];
     assert_eq!(
         (
             &test["verdict"],
@@ -278,34 +288,37 @@ fn rows_are_counted_in_tables_and_another_hosts_order_is_no_damage() {
             state_of(test, "rows")
         ),
         (&"ok".into(), &"not-run".into(), &"ok".into()),
-        "{done:#}"
+        "{job_report:#}"
     );
-    assert!(done.to_string().contains("its collations differ"), "{done:#}");
+    assert!(
+        job_report.to_string().contains("its collations differ"),
+        "{job_report:#}"
+    );
 
-    // Where the free space of a page ends, as no server writes it.
-    world.damage("wide", 3 * 8192 + 15, 0xff);
-    let bad = world.backup();
-    let found = world
+    // Corrupt the page header's pointer to the end of free space, with a value that no server writes.
+    fixture.damage("wide", 3 * 8192 + 15, 0xff);
+    let bad = fixture.backup();
+    let found = fixture
         .try_restore(&format!("{SOURCE}@{bad}"))
         .expect_code(4)
         .json();
     assert_eq!(*state_of(&found["test"], "rows"), "findings", "{found:#}");
-    world.archiving.server.stop();
+    fixture.archiving.server.stop();
 }
 
 #[test]
 fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
-    let mut world = World::start();
-    let id = world.backup();
+    let mut fixture = World::start();
+    let id = fixture.backup();
 
-    // Replaying this would write where the server itself has its tablespace.
-    let late = world.archiving.path("late");
+    // Replaying this would write into the live server's own tablespace directory.
+    let late = fixture.archiving.path("late");
     Server::make_dir(&late);
-    let server = &world.archiving.server;
+    let server = &fixture.archiving.server;
     server.execute(&format!("CREATE TABLESPACE late LOCATION '{}'", late.display()));
     server.execute("CREATE TABLE in_late TABLESPACE late AS SELECT generate_series(1, 100) AS i");
-    world.archiving.archive_all();
-    let refused = world.try_restore(SOURCE).expect_code(1);
+    fixture.archiving.archive_all();
+    let refused = fixture.try_restore(SOURCE).expect_code(1);
     assert!(
         refused.stderr.contains("creates tablespace"),
         "{}",
@@ -316,91 +329,101 @@ fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
         "{}",
         refused.stderr
     );
-    assert_eq!(world.archiving.server.number("SELECT count(*) FROM in_late"), 100);
-    world.wait_for_nothing_left();
+    assert_eq!(
+        fixture.archiving.server.number("SELECT count(*) FROM in_late"),
+        100
+    );
+    fixture.wait_for_nothing_left();
 
-    // Too little space; named so: it mounts a tmpfs and needs root.
+    // Too little scratch space. This case mounts a tmpfs, so it needs root.
     if rustix::process::geteuid().is_root() {
-        let small = world.archiving.path("small");
+        let small = fixture.archiving.path("small");
         fs::create_dir_all(&small).unwrap();
         let mut mount = Command::new("mount");
         mount
             .args(["-t", "tmpfs", "-o", "size=24m,mode=711", "holdfast-test"])
             .arg(&small);
         let _ = Output::of(mount).ok();
-        let mut command = Command::new("umount");
-        command.arg("-l").arg(&small);
-        let what = format!("{SOURCE}@{id}");
-        world.configure(|config, _| {
+        let mut umount = Command::new("umount");
+        umount.arg("-l").arg(&small);
+        let selector = format!("{SOURCE}@{id}");
+        fixture.configure(|config, _| {
             config.insert("scratch".into(), small.to_str().unwrap().into());
         });
-        let refused = world.try_restore(&what);
-        let left = entries(&small);
-        let _ = Output::of(command).ok();
+        let refused = fixture.try_restore(&selector);
+        let leftovers = entries(&small);
+        let _ = Output::of(umount).ok();
         assert_eq!(refused.code, 1, "{}", refused.stderr);
         assert!(
             refused.stderr.contains("nothing was written"),
             "{}",
             refused.stderr
         );
-        assert_eq!(left, Vec::<PathBuf>::new());
+        assert_eq!(leftovers, Vec::<PathBuf>::new());
     }
 
-    // Where the server's user may not go.
+    // A scratch directory that the server's user cannot access.
     if rustix::process::geteuid().is_root() {
-        let closed = world.archiving.path("closed");
+        let closed = fixture.archiving.path("closed");
         fs::create_dir_all(&closed).unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         fs::set_permissions(&closed, mode).unwrap();
-        world.configure(|config, _| {
+        fixture.configure(|config, _| {
             config.insert("scratch".into(), closed.join("scratch").to_str().unwrap().into());
         });
-        let refused = world.try_restore(&format!("{SOURCE}@{id}")).expect_code(12);
+        let refused = fixture.try_restore(&format!("{SOURCE}@{id}")).expect_code(12);
         assert!(refused.stderr.contains("cannot access"), "{}", refused.stderr);
     }
 
-    world.configure(|config, _| {
+    fixture.configure(|config, _| {
         config.remove("scratch");
     });
-    let refused = world.try_restore(SOURCE).expect_code(12);
+    let refused = fixture.try_restore(SOURCE).expect_code(12);
     assert!(refused.stderr.contains("scratch ="), "{}", refused.stderr);
     for (kind, name) in [("snapshots", id.as_str()), ("sources", SOURCE)] {
-        let test = &world.described(kind, name)["last_test"];
+        let test = &fixture.described(kind, name)["last_test"];
         assert!(test.is_null(), "{test:#}");
     }
-    let _ = world
+    let _ = fixture
         .archiving
         .cluster
         .ctl(["verify", "--test-restore"])
         .expect_code(2);
-    world.archiving.server.stop();
+    fixture.archiving.server.stop();
 }
 
 #[test]
 fn killed_or_cancelled_it_leaves_nothing() {
-    let mut world = World::start();
-    let _ = world.backup();
-    // Somebody else's things in the same place stay.
-    let foreign = world.scratch.join("test-of-somebody");
+    let mut fixture = World::start();
+    let _ = fixture.backup();
+    // Unrelated files in the scratch directory are retained.
+    let foreign = fixture.scratch.join("test-of-somebody");
     for phase in ["test-restore", "test-recover", "test-check", "test-clean"] {
-        world.archiving.cluster.agent_process(AGENT).arm(Trap::at(phase));
-        let job = world.begin();
+        fixture
+            .archiving
+            .cluster
+            .agent_process(AGENT)
+            .arm(Trap::at(phase));
+        let job = fixture.begin();
         wait::until("the agent to be killed", || {
-            world
+            fixture
                 .archiving
                 .cluster
                 .agent_process(AGENT)
                 .sprung()
                 .then_some(())
         });
-        let left = entries(&world.scratch);
-        assert!(left.len() <= 1, "{phase}: {left:?}");
+        let leftovers = entries(&fixture.scratch);
+        assert!(leftovers.len() <= 1, "{phase}: {leftovers:?}");
         if phase == "test-check" {
-            assert!(!world.processes().is_empty(), "the server runs on");
+            assert!(
+                !fixture.processes().is_empty(),
+                "the scratch server should outlive the agent"
+            );
         }
-        world.restart_agent();
-        world.wait_for_nothing_left();
-        let ended = world
+        fixture.restart_agent();
+        fixture.wait_for_nothing_left();
+        let ended = fixture
             .archiving
             .cluster
             .wait_for_job(&job, "over", |job| job["state"] == "interrupted");
@@ -409,19 +432,19 @@ fn killed_or_cancelled_it_leaves_nothing() {
 
     fs::create_dir_all(foreign.join("data")).unwrap();
     for phase in ["test-restore", "test-recover", "test-check"] {
-        let agent = world.archiving.cluster.agent_process(AGENT);
+        let agent = fixture.archiving.cluster.agent_process(AGENT);
         let mark = agent.mark();
-        let job = world.begin();
+        let job = fixture.begin();
         agent.wait_for_phase(mark, phase);
-        let _ = world.archiving.cluster.ctl(["job", "cancel", &job]).ok();
-        wait::until("only what is somebody else's to be left", || {
-            (entries(&world.scratch) == [foreign.clone()] && world.processes().is_empty()).then_some(())
+        let _ = fixture.archiving.cluster.ctl(["job", "cancel", &job]).ok();
+        wait::until("only the unrelated files to remain", || {
+            (entries(&fixture.scratch) == [foreign.clone()] && fixture.processes().is_empty()).then_some(())
         });
-        assert_eq!(world.archiving.cluster.job(&job)["state"], "cancelled");
+        assert_eq!(fixture.archiving.cluster.job(&job)["state"], "cancelled");
     }
-    // And after all that one comes to its end.
-    let done = world.try_restore(SOURCE).ok().json();
-    assert_eq!(done["test"]["verdict"], "ok", "{done:#}");
-    assert_eq!(entries(&world.scratch), [foreign]);
-    world.archiving.server.stop();
+    // After all that, a test restore still completes.
+    let job_report = fixture.try_restore(SOURCE).ok().json();
+    assert_eq!(job_report["test"]["verdict"], "ok", "{job_report:#}");
+    assert_eq!(entries(&fixture.scratch), [foreign]);
+    fixture.archiving.server.stop();
 }

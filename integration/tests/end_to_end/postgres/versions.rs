@@ -1,6 +1,8 @@
-//! Every supported version of PostgreSQL: check, backup, WAL, a point in time, the end of the WAL, a test restore, streaming.
+//! Tests every supported PostgreSQL version: check, backup, WAL archiving, restore to a point in time and to the end of
+//! the WAL, test restore, and streaming.
 //!
-//! `integration/run.sh --long` installs the versions other than 15 as `$HOLDFAST_POSTGRES_DIR/VERSION/bin`, and runs their tests.
+//! `integration/run.sh --long` installs the versions other than 15 as `$HOLDFAST_POSTGRES_DIR/VERSION/bin`, and runs
+//! their tests.
 
 use holdfast_integration::harness::{Archiving, Cluster, Options, Server, archiving::SOURCE};
 use std::{env, path::PathBuf};
@@ -17,7 +19,7 @@ fn works(major: u32) {
         ..Options::default()
     });
     let base = Server::base();
-    // The version that all other tests use shows large segments here.
+    // Version 15 is covered by all other tests, so use it here to test large segments.
     let size = if major == 15 {
         "--wal-segsize=64"
     } else {
@@ -34,7 +36,7 @@ fn works(major: u32) {
     );
 
     let checked = cluster.ctl(["check", SOURCE, "-o", "json"]).json();
-    // How full this machine's disk is has nothing to do with versions.
+    // Ignore findings about free disk space, which do not depend on the version.
     assert!(
         checked["findings"]
             .as_array()

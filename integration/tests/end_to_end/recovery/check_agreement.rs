@@ -1,4 +1,5 @@
-//! Whenever `plan check` passes, the real run succeeds with the right data: over source kinds, target states and damage.
+//! Whenever `plan check` passes, the real run succeeds and restores the right data. The cases vary the source kind, the
+//! state of the target and the damage to the store.
 
 mod world;
 
@@ -29,20 +30,21 @@ const TARGETS: [Target; 7] = [
 ];
 const DAMAGES: [Damage; 3] = [Damage::None, Damage::Pack, Damage::Root];
 
+/// The state of the restore target before the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Target {
     Absent,
-    /// It contains only `lost+found`.
+    /// The target contains only `lost+found`.
     NewDisk,
     Occupied,
-    /// It contains the older snapshot.
+    /// The target contains the older snapshot.
     Stale,
     AroundEarlierStep,
     InsideEarlierStep,
     Unreachable,
 }
 
-/// What the store has lost of the newer snapshot.
+/// The object of the newer snapshot that is missing from the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Damage {
     None,
@@ -140,7 +142,7 @@ fn try_case(world: &World, name: &str, case: Case) -> Result<bool, String> {
     ));
     let checked = cluster.ctl(["plan", "check", name]);
     let ran = (checked.code == 0).then(|| cluster.ctl(["plan", "run", name]));
-    // It may be refused during a periodic check. A remaining plan only costs time.
+    // The deletion may be refused during a periodic check. A leftover plan only costs time.
     let _ = cluster.ctl(["delete", "plan", name]);
     let Some(ran) = ran else {
         let must_pass = matches!(target, Target::Absent | Target::NewDisk) && damage != Damage::Pack;

@@ -292,7 +292,7 @@ fn a_drill_cannot_reach_production_and_reports_what_a_real_start_lacks() {
     assert_eq!(server.number("SELECT count(*) FROM orders"), 2);
     let findings = report["findings"].to_string();
     assert!(findings.contains("the cluster uses dblink"), "{report:#}");
-    // A host without network namespaces refuses this cluster instead.
+    // A host without network namespaces refuses to start this PostgreSQL cluster instead.
     if !findings.contains("cannot create a network namespace") {
         assert_eq!(states(&report), "db=succeeded audit=succeeded cleanup=succeeded");
         for text in missing
@@ -340,7 +340,7 @@ fn altered_reports_fail_verification(cluster: &Cluster) {
     }
 }
 
-/// An agent with one backup of a file, and commands for its drills.
+/// Adds an agent with one backup of a file, and commands for its drills. Returns its scratch directory.
 fn files_cluster(cluster: &mut Cluster) -> PathBuf {
     let sections = "[action.live]\nrun = 'true'\n\
                     [action.hang]\nrun = 'touch started && sleep 1000'\ndrill = true";
@@ -466,16 +466,16 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
 
     // The next drill cannot finish. A problem is notified once it has lasted for ten minutes.
     apply_files_plan(&cluster, settings, Some("hang"));
-    let mut ahead = 77 * HOUR;
-    cluster.set_clock_ahead(ahead);
+    let mut clock_offset = 77 * HOUR;
+    cluster.set_clock_ahead(clock_offset);
     has_metric("overdue", 1);
     assert!(status(&cluster).contains("plan shop: the drill is overdue"));
     wait_hanging(&scratch);
     let _ = cluster.ctl(["plan", "stop", "shop", "--now"]).ok();
     assert_eq!(newest_report(&cluster, 4)["verdict"], "stopped");
     wait::until("the notifications", || {
-        ahead += 60;
-        cluster.set_clock_ahead(ahead);
+        clock_offset += 60;
+        cluster.set_clock_ahead(clock_offset);
         wait::pause_for(PACE);
         (is_notified("the drill is overdue") && is_notified("missed a target")).then_some(())
     });
@@ -487,13 +487,13 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     assert!(!status(&cluster).contains("drill"));
     assert_clean(&scratch);
 
-    // An agent that stays offline does not hold up the report, and cleans up when it returns.
+    // An agent that stays offline does not delay the report, and cleans up when it returns.
     apply_files_plan(&cluster, settings, Some("hang"));
     start_hanging_drill(&cluster, &scratch);
     cluster.kill_agent("web1");
     wait::until("the report", || {
-        ahead += 60;
-        cluster.set_clock_ahead(ahead);
+        clock_offset += 60;
+        cluster.set_clock_ahead(clock_offset);
         wait::pause_for(PACE);
         (reports(&cluster).len() == 6).then_some(())
     });

@@ -1,4 +1,5 @@
-//! The restore step of a recovery plan restores each source kind, and its recovery point precedes every lost write.
+//! Tests that the restore step of a recovery plan restores each source kind, and that its recovery point precedes every
+//! lost write.
 
 use holdfast_integration::{
     harness::{Archiving, Cluster, Server, archiving, git, redis},
@@ -26,16 +27,16 @@ fn apply(cluster: &Cluster, restores: &[Value]) {
 
 #[test]
 fn postgres_replays_to_the_target_and_reports_its_last_commit() {
-    let mut world = Archiving::start("");
-    let (targets, socket) = (world.path("restores"), world.path("restored.socket"));
+    let mut fixture = Archiving::start("");
+    let (targets, socket) = (fixture.path("restores"), fixture.path("restored.socket"));
     Server::make_dir(&targets);
-    world.reconfigure(|text| {
+    fixture.reconfigure(|text| {
         let mut config: toml::Table = text.parse().unwrap();
         config.insert("restore_targets".into(), vec![targets.to_str().unwrap()].into());
         config.to_string()
     });
-    let (cluster, server) = (&world.cluster, &world.server);
-    // For the restored servers. The running one has these settings on its command line.
+    let (cluster, server) = (&fixture.cluster, &fixture.server);
+    // Settings for the restored servers. The running server has them on its command line.
     for setting in [
         "listen_addresses = ''".to_owned(),
         "port = 5432".to_owned(),
@@ -58,8 +59,8 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
     let _ = cluster.backup(archiving::SOURCE).ok();
     let after_second = commit(2);
     let after_third = commit(3);
-    world.archive_all();
-    // Its segment is not complete, so it is not archived.
+    fixture.archive_all();
+    // This commit's segment is incomplete, so it is not archived.
     commit(4);
 
     let restore = |replay: &str, options: &[&str], rows: i64| {
@@ -86,9 +87,9 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
     assert_eq!(server.query(&order), "t", "{order}");
 
     // The check reports a gap in the archive, and the command that it suggests works.
-    world.archive_all();
+    fixture.archive_all();
     commit(5);
-    world.archive_all();
+    fixture.archive_all();
     let missing = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
     commit(6);
     let archive_with = |command: &str| {
@@ -101,10 +102,10 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
     };
     let original = server.query("SHOW archive_command");
     archive_with("true");
-    world.archive_all();
+    fixture.archive_all();
     archive_with(&original);
     commit(7);
-    world.archive_all();
+    fixture.archive_all();
     let step = json!({"source": archiving::SOURCE, "agent": archiving::AGENT, "to": targets.join("gap")});
     apply(cluster, &[step]);
     let checked = cluster.ctl(["plan", "check", "test"]).expect_code(4).text();
@@ -186,7 +187,7 @@ fn git_commands_dumps_and_redis_keys_are_restored() {
     assert_eq!(postgres.query_in("copy", "SELECT i FROM rows"), "7");
     assert_eq!(cache.query::<String>("GET cart"), "full");
 
-    // The check finds a role that only the dump has, and that the accepted snapshot has no keys to restore.
+    // The check reports a role that exists only in the dump, and that the accepted snapshot has no keys to restore.
     postgres.execute("CREATE ROLE app");
     let _ = cluster.backup(&format!("{}/main", git::AGENT)).ok();
     postgres.execute("DROP ROLE app");

@@ -1,4 +1,4 @@
-//! Agents execute the steps of recovery plans, and only as `agent.toml` defines them.
+//! Tests that agents execute the steps of recovery plans, and only the steps that `agent.toml` defines.
 
 mod checks;
 mod standby;
@@ -12,7 +12,7 @@ use std::{fs, path::Path, process::Command};
 
 const AGENT: &str = "web1";
 
-/// `steps` has one YAML mapping per line.
+/// Applies a recovery plan. `steps` has one YAML mapping per line.
 fn apply(cluster: &Cluster, plan: &str, steps: &str) {
     let steps: Vec<&str> = steps.lines().map(str::trim).collect();
     cluster.apply(&format!(
@@ -21,7 +21,7 @@ fn apply(cluster: &Cluster, plan: &str, steps: &str) {
     ));
 }
 
-/// Runs `holdfastctl plan`, whatever its exit status.
+/// Runs `holdfastctl plan` and returns its JSON output, regardless of the exit status.
 fn plan(cluster: &Cluster, args: &[&str]) -> Value {
     cluster
         .ctl([&["plan"][..], args, &["-o", "json"]].concat())
@@ -50,7 +50,7 @@ fn assert_findings(run: &Value, expected: &[&str]) {
 fn only_configured_commands_run_and_their_daemons_survive() {
     let mut cluster = Cluster::start();
     let dir = cluster.dir().join("files");
-    // The daemon ends when the test's directory is removed.
+    // The daemon exits when the test's directory is removed.
     let sections = format!(
         r#"[action.daemon]
         env = {{ DIR = {dir:?} }}

@@ -1,4 +1,4 @@
-//! Recovery plans on one controller: checks, runs, decisions and permissions.
+//! Tests recovery plans on one controller: checks, runs, operator decisions and permissions.
 
 pub(crate) mod fixture;
 
@@ -43,7 +43,7 @@ fn a_plan_is_checked_run_and_undone() {
         mistake.stderr
     );
 
-    // Problems are found before the disaster, also without `plan check`.
+    // Problems are found before a disaster, even without `plan check`.
     app.cluster
         .apply(&document.replace("name: start}", "name: missing}"));
     wait_for_status(&app, Some("has no complete snapshot"));
@@ -104,7 +104,7 @@ fn a_plan_is_checked_run_and_undone() {
     assert_eq!(app.ctl("plan runs -o json").ok().rows().len(), 1);
     assert!(app.ctl("audit").ok().text().contains("plan.step"));
 
-    // A run that misses a target says so.
+    // A run reports a missed recovery objective.
     let restore = format!(
         "{{source: {}, agent: app, to: {:?}}}",
         fixture::SOURCE,
@@ -196,7 +196,7 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     );
     assert_eq!(app.log(), ["fail", "fail", "stop", "start"]);
 
-    // A restore replaces existing files only if the person says so.
+    // A restore replaces existing files only if the operator asks for it.
     fs::create_dir_all(app.target()).unwrap();
     fs::write(app.target().join("other"), "").unwrap();
     let restore = format!("- {{name: files, restore: {}}}\n", app.restore());

@@ -1,4 +1,4 @@
-//! `restore` and plans agree on the snapshot to use after a failed test restore.
+//! Tests that `restore` and recovery plans select the same snapshot after a failed test restore.
 
 use holdfast_integration::harness::{
     Cluster,
@@ -20,7 +20,7 @@ fn a_snapshot_that_failed_its_test_restore_is_skipped() {
     let _ = cluster.backup(SOURCE).ok();
     let intact = git::checked_refs(&app.join(".git"));
 
-    // An empty object file, as after a power cut.
+    // Truncate an object file, as a power cut would.
     let id = git::git(&app, "rev-parse HEAD:file");
     let object = app.join(format!(".git/objects/{}/{}", &id[..2], id[2..].trim()));
     fs::remove_file(&object).unwrap();
@@ -34,13 +34,13 @@ fn a_snapshot_that_failed_its_test_restore_is_skipped() {
         );
     }
 
-    let here = cluster.dir().join("here");
-    let restored = cluster.restore(SOURCE, &here).ok();
+    let local_dir = cluster.dir().join("here");
+    let restored = cluster.restore(SOURCE, &local_dir).ok();
     assert!(
         restored.stderr.contains("failed its test restore"),
         "{restored:?}"
     );
-    assert_eq!(git::checked_refs(&here.join("app/.git")), intact);
+    assert_eq!(git::checked_refs(&local_dir.join("app/.git")), intact);
 
     cluster.apply(&format!(
         "kind: RecoveryPlan\nname: git\nsteps: [{{name: git, restore: {{source: {SOURCE}, agent: {AGENT}, to: {target:?}}}}}]\n"
@@ -51,7 +51,7 @@ fn a_snapshot_that_failed_its_test_restore_is_skipped() {
     }
     assert_eq!(git::checked_refs(&target.join("app/.git")), intact);
 
-    // Without the older snapshot, there is nothing better.
+    // Without the older snapshot, the failed one is restored with a warning.
     let older = cluster.snapshots(SOURCE).remove(1);
     let _ = cluster.ctl(["snapshot", "delete", &older]).ok();
     let restored = cluster.restore(SOURCE, &cluster.dir().join("last")).ok();

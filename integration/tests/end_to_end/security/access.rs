@@ -42,7 +42,7 @@ fn admin(cluster: &Cluster, line: &str) -> Output {
     cluster.ctl(line.split(' '))
 }
 
-/// The same as a user, whose directory has the user's name.
+/// Runs `holdfastctl` as the user `name`, whose configuration directory has the same name.
 fn as_user(cluster: &Cluster, name: &str, line: &str) -> Output {
     admin(cluster, &format!("--config-dir {name} {line}"))
 }

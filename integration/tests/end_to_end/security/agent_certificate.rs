@@ -1,5 +1,5 @@
-//! Invariant 7: an agent certificate deletes nothing and reads nothing foreign. The agent's own key and
-//! certificate call everything that the wire offers.
+//! Invariant 7: an agent cannot delete data or read another vault. The test calls the controller's RPCs with an agent's
+//! own key and certificate.
 
 use holdfast_integration::{
     harness::Options,
@@ -17,7 +17,7 @@ use holdfast_proto::v1::{
 use std::{fs, path::Path};
 use tonic::Code;
 
-/// The agent's identity as a thief of its files has it, and the root certificate beside it.
+/// Loads the agent's identity and root certificates from its files, as a thief could.
 fn stolen(state_dir: &Path) -> (TlsIdentity, Vec<Vec<u8>>) {
     let mut identity = None;
     let mut certificates = Vec::new();
@@ -67,6 +67,7 @@ macro_rules! not_refused {
     }};
 }
 
+/// Calls the operator RPCs, and describes each one that did not fail with one of `codes`.
 async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> {
     let mut client = ControlServiceClient::new(connection);
     not_refused!(
@@ -136,7 +137,7 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
     assert_ne!(
         vault_of(AGENT),
         vault_of("db1"),
-        "two agents share a vault without being told to"
+        "two agents share a vault by default"
     );
 
     let (identity, roots) = stolen(&scenario.cluster.agent(AGENT).state_dir);
@@ -144,11 +145,11 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
     runtime.block_on(async {
         let address = scenario.cluster.address().to_string();
         let connection = connected(&address, &identity, &roots).await;
-        let through = operators_calls(connection.clone(), &[Code::PermissionDenied]).await;
+        let not_rejected = operators_calls(connection.clone(), &[Code::PermissionDenied]).await;
         assert!(
-            through.is_empty(),
+            not_rejected.is_empty(),
             "an agent was not refused:\n{}",
-            through.join("\n")
+            not_rejected.join("\n")
         );
 
         let mut data = DataServiceClient::new(connection.clone());
@@ -159,7 +160,7 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
                 ..v1::GetRootRequest::default()
             })
             .await;
-        let status = root.expect_err("the root of another vault was given out");
+        let status = root.expect_err("the root of another vault was returned");
         assert!(
             matches!(status.code(), Code::PermissionDenied | Code::NotFound),
             "{status:?}"
@@ -196,7 +197,7 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
             "{status:?}"
         );
 
-        // Without any certificate there is the way in for new agents, and nothing else.
+        // A client without a certificate can only join as a new agent.
         for root in &roots {
             let fingerprint = Fingerprint::of(&root.clone().into());
             let cluster = identity.identity().cluster;
@@ -209,18 +210,18 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
             .await;
             if let Ok((anonymous, _)) = joined {
                 let refusals = [Code::PermissionDenied, Code::Unauthenticated];
-                let through = operators_calls(anonymous, &refusals).await;
+                let not_rejected = operators_calls(anonymous, &refusals).await;
                 assert!(
-                    through.is_empty(),
+                    not_rejected.is_empty(),
                     "without a certificate:\n{}",
-                    through.join("\n")
+                    not_rejected.join("\n")
                 );
             }
         }
     });
     assert!(scenario.cluster.snapshots("db1/files").contains(&foreign));
     scenario.assert_restores(&id);
-    // A replaced host: the old certificate is refused from now on, name and source live on.
+    // After a host is replaced, its old certificate is refused. The agent's name and source remain.
     let token = scenario.cluster.dir().join("again.token");
     let _ = scenario
         .cluster
@@ -235,10 +236,10 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
         .ok();
     let old_state = scenario.cluster.agent(AGENT).state_dir.clone();
     scenario.cluster.kill_agent(AGENT);
-    let kept = scenario.cluster.dir().join("old-state");
+    let moved_state = scenario.cluster.dir().join("old-state");
     let status = std::process::Command::new("mv")
         .arg(&old_state)
-        .arg(&kept)
+        .arg(&moved_state)
         .status()
         .unwrap();
     assert!(status.success());
@@ -273,7 +274,8 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
                 })
                 .await;
             let status = opened.expect_err("a replaced certificate was accepted");
-            // TLS 1.3 tells a client after its handshake: the connection just ends.
+            // In TLS 1.3, the server rejects a client certificate after the client's handshake, so the connection may
+            // just close.
             let refused = [
                 Code::PermissionDenied,
                 Code::Unauthenticated,

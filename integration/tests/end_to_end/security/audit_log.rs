@@ -12,7 +12,7 @@ use std::fs;
 
 /// Records that the controller of commit 390d131 wrote, including a refusal.
 const RELEASED: &str = include_str!("../released/audit.jsonl");
-/// With the other records, more than one page.
+/// Number of extra records, enough for the log to span more than one page.
 const FILLER: usize = 1000;
 
 type Change<'a> = &'a dyn Fn(&mut Vec<Value>);

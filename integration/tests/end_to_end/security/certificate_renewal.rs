@@ -1,5 +1,7 @@
-//! Years pass and nothing stops: certificates, the CA that makes them and an admin's context end and are renewed. The programs' clock
-//! follows a file, so that months take a moment.
+//! Tests that agent certificates, the CA that issues them and an administrator's context are renewed as they expire, so
+//! that backups keep running for years.
+//!
+//! The programs read their clock offset from a file, so simulated months pass instantly.
 
 use holdfast_integration::{
     harness::{Cluster, Options, Output, source_document},
@@ -7,7 +9,7 @@ use holdfast_integration::{
 };
 use std::{fs, path::PathBuf};
 
-/// Names the file, which the programs find in the cluster's directory.
+/// The environment variable and file name of the test clock. The programs look for the file in the cluster's directory.
 const CLOCK: (&str, &str) = ("HOLDFAST_TEST_CLOCK", "clock");
 
 struct Years {
@@ -43,7 +45,7 @@ impl Years {
         self.cluster.apply(&document);
     }
 
-    /// A backup of today, and its restore.
+    /// Takes a backup on the current simulated day and checks that it restores.
     fn assert_protected(&self, agent: &str) {
         let (root, source) = (self.root(agent), format!("{agent}/data"));
         fs::write(root.join("day"), self.day.to_string()).unwrap();
@@ -58,10 +60,10 @@ impl Years {
         self.cluster.wait_ready();
     }
 
-    fn renew(&self, more: &[&str]) -> Output {
+    fn renew(&self, extra_args: &[&str]) -> Output {
         let kit = self.cluster.kit();
         let args = ["admin", "renew", "--kit", kit.to_str().unwrap()];
-        self.cluster.ctl(args.iter().chain(more))
+        self.cluster.ctl(args.iter().chain(extra_args))
     }
 
     fn warnings(&self) -> String {
@@ -71,40 +73,49 @@ impl Years {
 
 #[test]
 fn for_400_days_backups_and_restores_work() {
-    let mut years = Years::begin();
-    years.add_host("web1");
-    years.add_host("web2");
-    // Certificates of 90 days are renewed after 60: each is looked at in between.
+    let mut fixture = Years::begin();
+    fixture.add_host("web1");
+    fixture.add_host("web2");
+    // Certificates last 90 days and are renewed after 60. These days hit each one between its renewal time and its
+    // expiry.
     let days = [20, 45, 75, 100, 130, 160, 200, 230, 265, 295, 330, 350, 380, 400];
     for (step, day) in days.into_iter().enumerate() {
-        years.pass(day - years.day);
+        fixture.pass(day - fixture.day);
         match day {
-            20 => years.cluster.kill_agent("web2"),
-            // Its certificate ended while it was off.
-            200 => years.cluster.start_agent("web2", None),
+            20 => fixture.cluster.kill_agent("web2"),
+            // The certificate of `web2` expired while the agent was stopped.
+            200 => fixture.cluster.start_agent("web2", None),
             350 => {
-                assert!(years.warnings().contains("admin renew"), "{}", years.warnings());
-                let _ = years.renew(&[]).ok();
-                assert!(!years.warnings().contains("admin renew"), "{}", years.warnings());
+                assert!(
+                    fixture.warnings().contains("admin renew"),
+                    "{}",
+                    fixture.warnings()
+                );
+                let _ = fixture.renew(&[]).ok();
+                assert!(
+                    !fixture.warnings().contains("admin renew"),
+                    "{}",
+                    fixture.warnings()
+                );
             }
             _ => {}
         }
         match step % 4 {
-            1 => years.restart_controller(),
-            3 => years.cluster.start_agent("web1", None),
+            1 => fixture.restart_controller(),
+            3 => fixture.cluster.start_agent("web1", None),
             _ => {}
         }
-        years.assert_protected("web1");
+        fixture.assert_protected("web1");
         if !(20..200).contains(&day) {
-            years.assert_protected("web2");
+            fixture.assert_protected("web2");
         }
     }
 }
 
 #[test]
 fn what_was_copied_from_a_context_ends_with_it() {
-    let years = Years::begin();
-    let (context, copy) = (years.cluster.config_dir(), years.cluster.dir().join("copy"));
+    let fixture = Years::begin();
+    let (context, copy) = (fixture.cluster.config_dir(), fixture.cluster.dir().join("copy"));
     fs::create_dir(&copy).unwrap();
     for entry in fs::read_dir(&context).unwrap().map(Result::unwrap) {
         if entry.file_type().unwrap().is_file() {
@@ -112,43 +123,43 @@ fn what_was_copied_from_a_context_ends_with_it() {
         }
     }
     let status = ["--config-dir", copy.to_str().unwrap(), "status"];
-    let _ = years.cluster.ctl(status).ok();
-    let _ = years.renew(&[]).ok();
-    let refused = years.cluster.ctl(status);
+    let _ = fixture.cluster.ctl(status).ok();
+    let _ = fixture.renew(&[]).ok();
+    let refused = fixture.cluster.ctl(status);
     assert_eq!(refused.code, 12, "{}", refused.stderr);
     assert!(refused.stderr.contains("admin renew"), "{}", refused.stderr);
-    let _ = years.cluster.ctl(["status"]).ok();
+    let _ = fixture.cluster.ctl(["status"]).ok();
 }
 
 #[test]
 fn the_kit_brings_back_a_lost_context_and_a_ca_that_ended() {
-    let mut years = Years::begin();
-    years.add_host("web1");
-    years.assert_protected("web1");
-    // Six years without anybody.
-    years.cluster.kill_agent("web1");
-    years.pass(6 * 365);
-    years.cluster.stop_controller();
-    years.cluster.start_controller(None);
-    years.cluster.wait_listening();
-    fs::remove_dir_all(years.cluster.config_dir()).unwrap();
+    let mut fixture = Years::begin();
+    fixture.add_host("web1");
+    fixture.assert_protected("web1");
+    // Six years pass without any activity.
+    fixture.cluster.kill_agent("web1");
+    fixture.pass(6 * 365);
+    fixture.cluster.stop_controller();
+    fixture.cluster.start_controller(None);
+    fixture.cluster.wait_listening();
+    fs::remove_dir_all(fixture.cluster.config_dir()).unwrap();
 
-    let unknown = years.renew(&[]);
+    let unknown = fixture.renew(&[]);
     assert!(
         unknown.code != 0 && unknown.stderr.contains("--address"),
         "{}",
         unknown.stderr
     );
-    let address = years.cluster.address().to_owned();
-    let _ = years.renew(&["--address", &address]).ok();
-    years.cluster.start_agent("web1", None);
-    years.assert_protected("web1");
+    let address = fixture.cluster.address().to_owned();
+    let _ = fixture.renew(&["--address", &address]).ok();
+    fixture.cluster.start_agent("web1", None);
+    fixture.assert_protected("web1");
 
-    // The printed kit knows whoever it made an admin.
-    years.add_host("web2");
-    years.assert_protected("web2");
-    let store = format!("file://{}", years.cluster.store_dir().display());
-    let kit = years.cluster.kit();
+    // The printed kit trusts the administrators that it has issued certificates to.
+    fixture.add_host("web2");
+    fixture.assert_protected("web2");
+    let store = format!("file://{}", fixture.cluster.store_dir().display());
+    let kit = fixture.cluster.kit();
     let args = [
         "recover",
         "--from",
@@ -157,7 +168,7 @@ fn the_kit_brings_back_a_lost_context_and_a_ca_that_ended() {
         kit.to_str().unwrap(),
         "--list",
     ];
-    let listed = years.cluster.ctl(args).ok().text();
+    let listed = fixture.cluster.ctl(args).ok().text();
     assert!(
         listed.contains("web1/data") && listed.contains("web2/data"),
         "{listed}"

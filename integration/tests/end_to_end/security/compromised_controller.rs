@@ -1,5 +1,5 @@
-//! What a controller that was taken over gets from an admin's commands. The one here has the keys of the real one, passes everything
-//! on to it, and lies where a test says so.
+//! Administrator commands reject forged responses from a compromised controller. The fake controller has the real one's
+//! keys and proxies every request to it, falsifying the responses that a test selects.
 
 use holdfast_core::SourceRef;
 use holdfast_integration::harness::Cluster;
@@ -32,15 +32,15 @@ use tonic::{
 };
 use tower::ServiceExt as _;
 
-/// What it says that is not so.
+/// The responses that the fake controller falsifies.
 #[derive(Debug, Clone)]
 enum Lie {
     None,
-    /// Questions for a source's snapshots are answered with those of another one …
+    /// Requests for a source's snapshots are answered with those of this other source.
     Snapshots(SourceRef),
-    /// … and they are said to be what was asked for.
+    /// Like `Snapshots`, but the snapshots are labelled with the requested source.
     Relabelled(SourceRef),
-    /// The first vault has the second one's name, which is not shown.
+    /// The first vault is listed under the second one's name, and the second is hidden.
     Vaults(&'static str, &'static str),
 }
 
@@ -66,17 +66,17 @@ impl Captured {
         self,
         request: Request<v1::ListSnapshotsRequest>,
     ) -> Result<Response<v1::ListSnapshotsResponse>, Status> {
-        let (lie, mut request) = (self.lie.lock().unwrap().clone(), request.into_inner());
-        let asked = request.source.clone();
-        if let (Some(_), Lie::Snapshots(other) | Lie::Relabelled(other)) = (&asked, &lie) {
+        let (forgery, mut request) = (self.lie.lock().unwrap().clone(), request.into_inner());
+        let requested = request.source.clone();
+        if let (Some(_), Lie::Snapshots(other) | Lie::Relabelled(other)) = (&requested, &forgery) {
             request.source = wire(other);
         }
         let mut answer = ControlServiceClient::new(self.real())
             .list_snapshots(request)
             .await?;
-        if let (Some(_), Lie::Relabelled(_)) = (&asked, &lie) {
+        if let (Some(_), Lie::Relabelled(_)) = (&requested, &forgery) {
             for snapshot in &mut answer.get_mut().snapshots {
-                snapshot.source = asked.clone();
+                snapshot.source = requested.clone();
             }
         }
         Ok(answer)
@@ -89,11 +89,11 @@ impl Captured {
         let mut answer = ControlServiceClient::new(self.real())
             .list_vaults(request.into_inner())
             .await?;
-        if let Lie::Vaults(is, called) = *self.lie.lock().unwrap() {
+        if let Lie::Vaults(real_name, forged_name) = *self.lie.lock().unwrap() {
             let vaults = &mut answer.get_mut().vaults;
-            vaults.retain(|vault| vault.name != called);
-            let vault = vaults.iter_mut().find(|vault| vault.name == is);
-            vault.expect("the vault").name = called.into();
+            vaults.retain(|vault| vault.name != forged_name);
+            let vault = vaults.iter_mut().find(|vault| vault.name == real_name);
+            vault.expect("the vault").name = forged_name.into();
         }
         Ok(answer)
     }
@@ -101,12 +101,12 @@ impl Captured {
     async fn answer(self, request: http::Request<Body>) -> http::Response<Body> {
         match request.uri().path() {
             "/holdfast.v1.ControlService/ListSnapshots" => {
-                let lying = tower::service_fn(move |request| self.clone().snapshots(request));
-                Grpc::new(RoomyCodec::default()).unary(lying, request).await
+                let handler = tower::service_fn(move |request| self.clone().snapshots(request));
+                Grpc::new(RoomyCodec::default()).unary(handler, request).await
             }
             "/holdfast.v1.ControlService/ListVaults" => {
-                let lying = tower::service_fn(move |request| self.clone().vaults(request));
-                Grpc::new(RoomyCodec::default()).unary(lying, request).await
+                let handler = tower::service_fn(move |request| self.clone().vaults(request));
+                Grpc::new(RoomyCodec::default()).unary(handler, request).await
             }
             _ => match self.real().oneshot(request).await {
                 Ok(answer) => answer.map(Body::new),
@@ -116,7 +116,7 @@ impl Captured {
     }
 }
 
-/// A service under its name on the wire.
+/// Defines a gRPC service with the given name that passes every request to the fake controller.
 macro_rules! service {
     ($service:ident, $name:literal) => {
         #[derive(Clone)]
@@ -146,21 +146,21 @@ macro_rules! service {
 service!(Control, "holdfast.v1.ControlService");
 service!(Data, "holdfast.v1.DataService");
 
-/// Puts it between an admin's commands and the real controller, until the runtime is dropped.
+/// Puts the fake controller between the administrator's commands and the real one, until the runtime is dropped.
 fn capture(cluster: &Cluster) -> (Runtime, Arc<Mutex<Lie>>) {
     let runtime = Runtime::new().unwrap();
     let identity = ControllerIdentity::load(&cluster.controller_dir().join("identity")).unwrap();
     let admin = TlsIdentity::load(&cluster.config_dir().join("admin.pem")).unwrap();
     let root = fs::read_to_string(cluster.config_dir().join("root-certificate.pem")).unwrap();
     let root = pem::certificates(&root).unwrap().swap_remove(0);
-    let lie = Arc::new(Mutex::new(Lie::None));
+    let forgery = Arc::new(Mutex::new(Lie::None));
     let address = runtime.block_on(async {
         let tls = ClientTls::new(&admin, &root).unwrap();
         let (addresses, options) = ([cluster.address().to_owned()], ConnectOptions::default());
         let real = connect(&addresses, &tls, &options).await;
         let captured = Captured {
             real: Arc::new(Mutex::new(real.unwrap())),
-            lie: Arc::clone(&lie),
+            lie: Arc::clone(&forgery),
         };
         let tls = ServerTls {
             identity: identity.tls.clone(),
@@ -178,10 +178,10 @@ fn capture(cluster: &Cluster) -> (Runtime, Arc<Mutex<Lie>>) {
     let text = fs::read_to_string(&context).unwrap();
     assert!(text.contains(cluster.address()));
     fs::write(&context, text.replace(cluster.address(), &address)).unwrap();
-    (runtime, lie)
+    (runtime, forgery)
 }
 
-/// Two hosts with a backup of each.
+/// Starts a cluster with two hosts and one backup of each.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::start();
     for agent in ["web1", "db1"] {
@@ -198,56 +198,61 @@ fn cluster() -> Cluster {
 #[test]
 fn another_sources_snapshots_are_not_taken_for_what_was_asked_for() {
     let cluster = cluster();
-    let (_runtime, lie) = capture(&cluster);
+    let (_runtime, forgery) = capture(&cluster);
     let to = |name: &str| cluster.dir().join(name);
     let _ = cluster.restore("web1/data", &to("honest")).ok();
     let other: SourceRef = "db1/data".parse().unwrap();
-    for now in [Lie::Snapshots(other.clone()), Lie::Relabelled(other)] {
-        *lie.lock().unwrap() = now.clone();
+    for current in [Lie::Snapshots(other.clone()), Lie::Relabelled(other)] {
+        *forgery.lock().unwrap() = current.clone();
         let refused = cluster.restore("web1/data", &to("restored"));
-        assert_eq!(refused.code, 1, "{now:?}: {refused:?}");
+        assert_eq!(refused.code, 1, "{current:?}: {refused:?}");
         assert!(refused.stderr.contains("db1/data"), "{refused:?}");
-        assert!(!to("restored").exists(), "{now:?}");
+        assert!(!to("restored").exists(), "{current:?}");
         let restored = to("agent-restores/there");
-        let there = restored.to_str().unwrap();
+        let agent_target = restored.to_str().unwrap();
         for command in [
             &["ls", "web1/data"][..],
             &["cat", "web1/data", "/file"],
             &["diff", "web1/data@latest", "web1/data@latest"],
-            &["restore", "web1/data", "--agent", "web1", "--to", there],
+            &["restore", "web1/data", "--agent", "web1", "--to", agent_target],
         ] {
             let refused = cluster.ctl(command);
-            assert_eq!(refused.code, 1, "{now:?}: {refused:?}");
+            assert_eq!(refused.code, 1, "{current:?}: {refused:?}");
         }
-        assert!(!Path::new(there).exists());
+        assert!(!Path::new(agent_target).exists());
         let found = cluster.ctl(["verify", "web1/data"]);
-        assert!([1, 4].contains(&found.code), "{now:?}: {found:?}");
+        assert!([1, 4].contains(&found.code), "{current:?}: {found:?}");
     }
 }
 
 #[test]
 fn keys_of_a_vault_under_another_name_are_not_given_out() {
     let cluster = cluster();
-    let (_runtime, lie) = capture(&cluster);
+    let (_runtime, forgery) = capture(&cluster);
     let create = |args: &[&str]| cluster.ctl(["token", "create"].iter().chain(args));
-    let said = create(&["db2", "--vault", "db1", "--out", "db2.token"])
+    let stderr = create(&["db2", "--vault", "db1", "--out", "db2.token"])
         .ok()
         .stderr;
-    assert!(said.contains("vault db1, which db1 also uses"), "{said}");
-    *lie.lock().unwrap() = Lie::Vaults("db1", "guest");
-    let notes = fs::read_dir(cluster.config_dir().join("keyring")).unwrap();
-    let notes: Vec<_> = notes.map(|entry| entry.unwrap().path()).collect();
-    // What this machine knows, then what an admin signed.
-    for is_known in [true, false] {
-        if !is_known {
-            notes.iter().for_each(|path| fs::remove_file(path).unwrap());
+    assert!(stderr.contains("vault db1, which db1 also uses"), "{stderr}");
+    *forgery.lock().unwrap() = Lie::Vaults("db1", "guest");
+    let keyring_files = fs::read_dir(cluster.config_dir().join("keyring")).unwrap();
+    let keyring_files: Vec<_> = keyring_files.map(|entry| entry.unwrap().path()).collect();
+    // First the local keyring reveals the forgery. Without it, the administrator's signature does.
+    for has_keyring in [true, false] {
+        if !has_keyring {
+            keyring_files
+                .iter()
+                .for_each(|path| fs::remove_file(path).unwrap());
         }
         let refused = create(&["guest", "--out", "guest.token"]);
         assert_eq!(refused.code, 12, "{refused:?}");
         assert!(refused.stderr.contains("keys belong to vault db1"), "{refused:?}");
         assert!(!cluster.dir().join("guest.token").exists());
     }
-    *lie.lock().unwrap() = Lie::None;
-    let said = create(&["guest", "--out", "guest.token"]).ok().stderr;
-    assert!(said.contains("vault guest, which no other agent uses"), "{said}");
+    *forgery.lock().unwrap() = Lie::None;
+    let stderr = create(&["guest", "--out", "guest.token"]).ok().stderr;
+    assert!(
+        stderr.contains("vault guest, which no other agent uses"),
+        "{stderr}"
+    );
 }

@@ -1,5 +1,5 @@
-//! Whatever the umask of who starts the programs: nobody else on the machine reads what they keep, and what is made for others has
-//! the mode that they need.
+//! Tests file permissions under different umasks: state files are private, and files meant for other users have the
+//! mode that those users need.
 
 use holdfast_integration::{
     harness::{Options, restored_root},
@@ -16,16 +16,16 @@ fn mode(path: &Path) -> u32 {
     fs::symlink_metadata(path).unwrap().mode() & 0o7777
 }
 
-/// What others may do something with, there and below.
+/// Collects the paths at and below `path` that grant any permission to the group or to others.
 fn open_to_others(path: &Path, found: &mut Vec<PathBuf>) {
-    let about = fs::symlink_metadata(path).unwrap();
-    if about.is_symlink() {
+    let metadata = fs::symlink_metadata(path).unwrap();
+    if metadata.is_symlink() {
         return;
     }
-    if about.mode() & 0o077 != 0 {
+    if metadata.mode() & 0o077 != 0 {
         found.push(path.to_path_buf());
     }
-    if about.is_dir() {
+    if metadata.is_dir() {
         for entry in fs::read_dir(path).unwrap() {
             open_to_others(&entry.unwrap().path(), found);
         }
@@ -47,32 +47,32 @@ fn check(umask: &'static str) {
     let snapshot = scenario.backup();
     let cluster = &mut scenario.cluster;
 
-    // Restored files have the modes that they had, and the way to them stays open.
+    // Restored files keep their original modes, and so do their parent directories.
     let target = cluster.dir().join("target");
     fs::create_dir(&target).unwrap();
     let _ = cluster.restore(SOURCE, &target).ok();
     let root = restored_root(&target, &cluster.dir().join("source"));
     assert_eq!(mode(&root.join("shared")), 0o2775, "umask {umask}");
     assert_eq!(mode(&root.join("shared/file")), 0o664, "umask {umask}");
-    let way = cluster.dir().strip_prefix("/").unwrap();
-    for dir in way.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
-        let was = mode(&Path::new("/").join(dir));
-        assert_eq!(mode(&target.join(dir)), was, "umask {umask}: {dir:?}");
+    let parents = cluster.dir().strip_prefix("/").unwrap();
+    for dir in parents.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
+        let original_mode = mode(&Path::new("/").join(dir));
+        assert_eq!(mode(&target.join(dir)), original_mode, "umask {umask}: {dir:?}");
     }
-    // Everybody reads manual pages and the configuration.
+    // Manual pages and the configuration are world-readable.
     let pages = cluster.dir().join("man");
     let _ = cluster.ctl(["man", "--dir", pages.to_str().unwrap()]).ok();
     assert_ne!(mode(&pages.join("holdfastctl.1")) & 0o444, 0, "umask {umask}");
     assert_eq!(mode(&cluster.agent(AGENT).config), 0o644, "umask {umask}");
 
-    // An older version left a directory open.
+    // Simulate a directory that an older version left accessible to others.
     cluster.stop_controller();
     let catalog = cluster.data_dir().join("catalog");
     fs::set_permissions(&catalog, fs::Permissions::from_mode(0o755)).unwrap();
     cluster.start_controller(None);
     cluster.wait_ready();
     let mut found = Vec::new();
-    for kept in [
+    for state_path in [
         cluster.data_dir(),
         cluster.store_dir(),
         cluster.controller_dir().join("identity"),
@@ -80,9 +80,12 @@ fn check(umask: &'static str) {
         cluster.config_dir(),
         cluster.kit(),
     ] {
-        open_to_others(&kept, &mut found);
+        open_to_others(&state_path, &mut found);
     }
-    assert!(found.is_empty(), "umask {umask}: others may open {found:#?}");
+    assert!(
+        found.is_empty(),
+        "umask {umask}: other users can access {found:#?}"
+    );
     scenario.assert_restores(&snapshot);
 }
 

@@ -83,7 +83,7 @@ fn create_token(cluster: &Cluster, agent: &str, vault: &str) -> PathBuf {
     cluster.dir().join("shared.token")
 }
 
-/// Every blob in these packs needs a key that `old` lacks.
+/// Asserts that every blob in these packs needs a key that `old` lacks.
 fn assert_unreadable(packs: &[PathBuf], old: VaultKeys) {
     let (mut opener, mut blobs) = (Opener::new(Arc::new(old)).unwrap(), 0);
     for pack in packs {
@@ -136,7 +136,7 @@ fn files_and_wal_are_restored_across_a_rotation() {
     world.archive_all();
     world.wait_drained();
 
-    // One agent switches while it runs, and the other when it returns.
+    // One agent switches to the new key while it runs, and the other when it reconnects.
     let cluster = &mut world.cluster;
     expect(
         cluster,
@@ -290,11 +290,11 @@ fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
     }
     assert!(!cluster.dir().join("late").exists());
 
-    // Neither does the restored controller, which therefore cannot import the key by itself.
+    // Neither does the restored controller, which therefore cannot import the key automatically.
     roll_back(cluster);
     expect(cluster, "status --check", 4, "the store has key epoch");
-    let taken = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();
-    assert!(taken.stderr.contains("key distribute"), "{taken:#?}");
+    let takeover = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();
+    assert!(takeover.stderr.contains("key distribute"), "{takeover:#?}");
     let _ = key(cluster, "distribute", vault).ok();
     assert!(!cluster.ctl(["status"]).text().contains("key epoch"));
     scenario.assert_all_restore();
@@ -361,7 +361,7 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
     cluster.wait_connected("web2");
     assert_eq!(state_of(cluster, "web2"), "not-sent");
 
-    // Whoever lacks the vault's keys cannot make an agent accept others.
+    // A client without the vault's keys cannot make an agent accept different ones.
     let rows = cluster.ctl(["get", "agents", agent, "-o", "json"]).ok().rows();
     let recipient = rows[0]["sealing_recipient"].as_str().unwrap();
     let mut forged = VaultKeys::generate(keys.vault()).unwrap();

@@ -1,5 +1,7 @@
-//! What gives rights on a host (set-user-id programs, capabilities, devices) comes back from its own snapshots, also after it was replaced,
-//! and from another host's only where it says so itself.
+//! Tests the restore of privileged files: set-user-ID programs, file capabilities and devices.
+//!
+//! A host restores them from its own snapshots, even after the machine was replaced. It restores them from another
+//! host's snapshots only if its own configuration allows that.
 
 use holdfast_integration::harness::{Cluster, restored_root};
 use rustix::fs::{CWD, FileType};
@@ -18,7 +20,7 @@ struct World {
 }
 
 impl World {
-    /// Two hosts of one vault.
+    /// Starts two agents that share a vault.
     fn start() -> Self {
         let mut cluster = Cluster::start();
         let root = cluster.dir().join("programs");
@@ -27,11 +29,11 @@ impl World {
             fs::write(root.join(name), "a program").unwrap();
             fs::set_permissions(root.join(name), fs::Permissions::from_mode(mode)).unwrap();
         }
-        let capable = Command::new("setcap")
+        let setcap = Command::new("setcap")
             .arg("cap_net_raw+ep")
             .arg(root.join("ping"))
             .status();
-        assert!(capable.unwrap().success());
+        assert!(setcap.unwrap().success());
         rustix::fs::mknodat(
             CWD,
             root.join("null"),
@@ -43,39 +45,40 @@ impl World {
         cluster.add_agent("web1", &[&root]);
         cluster.apply_source(SOURCE, &root);
         let _ = cluster.backup(SOURCE).ok();
-        let mut world = Self { cluster, root };
-        world.join("web2", &["--vault", "web1"]);
-        world
+        let mut fixture = Self { cluster, root };
+        fixture.join("web2", &["--vault", "web1"]);
+        fixture
     }
 
-    fn join(&mut self, agent: &str, more: &[&str]) {
+    fn join(&mut self, agent: &str, extra_args: &[&str]) {
         let token = self.cluster.dir().join("next.token");
         let args = ["token", "create", agent, "--out", token.to_str().unwrap()];
-        let _ = self.cluster.ctl(args.iter().chain(more)).ok();
+        let _ = self.cluster.ctl(args.iter().chain(extra_args)).ok();
         self.cluster.rejoin_agent(agent, &token, &[&self.root]);
         self.cluster.start_agent(agent, None);
         self.cluster.wait_connected(agent);
     }
 
-    /// Restores onto a host; gives what came back with rights, and what was said.
+    /// Restores on `agent`. Returns the names of the files that were restored with their privileges, and the command's
+    /// stderr.
     fn restore(&self, agent: &str, to: &str) -> (Vec<&'static str>, String) {
         let to = self.cluster.dir().join("agent-restores").join(to);
         let args = ["restore", SOURCE, "--agent", agent, "--in-place", "--to"];
-        let said = self
+        let stderr = self
             .cluster
             .ctl(args.iter().copied().chain(to.to_str()))
             .ok()
             .stderr;
-        (rights(&restored_root(&to, &self.root)), said)
+        (rights(&restored_root(&to, &self.root)), stderr)
     }
 }
 
 fn rights(dir: &Path) -> Vec<&'static str> {
-    let is_set = fs::metadata(dir.join("sudo")).unwrap().mode() & 0o4000 != 0;
-    let is_capable = rustix::fs::getxattr(dir.join("ping"), "security.capability", &mut [0; 64]).is_ok();
+    let is_setuid = fs::metadata(dir.join("sudo")).unwrap().mode() & 0o4000 != 0;
+    let has_capability = rustix::fs::getxattr(dir.join("ping"), "security.capability", &mut [0; 64]).is_ok();
     let found = [
-        (is_set, "sudo"),
-        (is_capable, "ping"),
+        (is_setuid, "sudo"),
+        (has_capability, "ping"),
         (dir.join("null").exists(), "null"),
     ];
     found
@@ -87,44 +90,44 @@ fn rights(dir: &Path) -> Vec<&'static str> {
 #[test]
 fn another_hosts_snapshot_gives_no_rights() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("only root can give any");
+        eprintln!("skipped: this test needs root");
         return;
     }
-    let mut world = World::start();
+    let mut fixture = World::start();
     let all = vec!["sudo", "ping", "null"];
-    let (own, said) = world.restore("web1", "own");
+    let (own, stderr) = fixture.restore("web1", "own");
     assert_eq!(own, all);
-    assert!(!said.contains("privileges"), "{said}");
+    assert!(!stderr.contains("privileges"), "{stderr}");
 
-    let (foreign, said) = world.restore("web2", "foreign");
+    let (foreign, stderr) = fixture.restore("web2", "foreign");
     assert!(foreign.is_empty(), "{foreign:?}");
-    for named in [
+    for expected in [
         "/sudo (set-user-id)",
         "/ping (capabilities)",
         "/null (device",
         "restore_foreign_privileges",
     ] {
-        assert!(said.contains(named), "{named}: {said}");
+        assert!(stderr.contains(expected), "{expected}: {stderr}");
     }
-    let path = &world.cluster.agent("web2").config;
+    let path = &fixture.cluster.agent("web2").config;
     let config = fs::read_to_string(path).unwrap();
     fs::write(path, format!("restore_foreign_privileges = true\n{config}")).unwrap();
-    world.cluster.kill_agent("web2");
-    world.cluster.start_agent("web2", None);
-    world.cluster.wait_connected("web2");
-    assert_eq!(world.restore("web2", "foreign").0, all);
+    fixture.cluster.kill_agent("web2");
+    fixture.cluster.start_agent("web2", None);
+    fixture.cluster.wait_connected("web2");
+    assert_eq!(fixture.restore("web2", "foreign").0, all);
 
-    // A new machine under the old name has another key.
-    world.cluster.kill_agent("web1");
-    let state = &world.cluster.agent("web1").state_dir;
+    // A replacement machine has the old name but a new key.
+    fixture.cluster.kill_agent("web1");
+    let state = &fixture.cluster.agent("web1").state_dir;
     assert!(
         Command::new("mv")
             .arg(state)
-            .arg(world.cluster.dir().join("old"))
+            .arg(fixture.cluster.dir().join("old"))
             .status()
             .unwrap()
             .success()
     );
-    world.join("web1", &["--replace"]);
-    assert_eq!(world.restore("web1", "again").0, all);
+    fixture.join("web1", &["--replace"]);
+    assert_eq!(fixture.restore("web1", "again").0, all);
 }

@@ -1,4 +1,4 @@
-//! Invariant 11: no secret in a log, an argument list, a metric or an error, at any log level.
+//! Invariant 11: logs, arguments, metrics and errors contain no secrets, at any log level.
 
 use holdfast_integration::{
     harness::{Options, Output},
@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Shorter strings are not worth hiding, and would be found by chance.
+/// Minimum length of a secret. Shorter strings are not worth hiding and would match by chance.
 const SECRET_LEN: usize = 24;
 
 fn files(dir: &Path, found: &mut Vec<PathBuf>) {
@@ -25,24 +25,26 @@ fn files(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// Everything in a file that looks like a key: long words of base64, hexadecimal or Bech32, which certificates
-/// are taken out of; and the file itself when it is binary.
+/// Returns everything in a file that looks like a key, each with the file's path.
+///
+/// In a text file these are long base64, hexadecimal or Bech32 words outside certificates. A binary file counts as one
+/// secret.
 fn secrets_of(path: &Path) -> Vec<(String, Vec<u8>)> {
     let bytes = fs::read(path).unwrap();
     let Ok(text) = String::from_utf8(bytes.clone()) else {
-        let whole = [bytes.clone(), hex(&bytes).into_bytes()];
-        return whole
+        let encodings = [bytes.clone(), hex(&bytes).into_bytes()];
+        return encodings
             .into_iter()
             .map(|secret| (path.display().to_string(), secret))
             .collect();
     };
     let mut secrets = Vec::new();
-    let mut public = false;
+    let mut in_public_block = false;
     for line in text.lines() {
         if line.contains("BEGIN CERTIFICATE") || line.contains("BEGIN PUBLIC") {
-            public = true;
+            in_public_block = true;
         }
-        if !public {
+        if !in_public_block {
             let words =
                 line.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '/' | '-' | '_'));
             for word in words.filter(|word| word.len() >= SECRET_LEN && !word.starts_with('/')) {
@@ -52,13 +54,13 @@ fn secrets_of(path: &Path) -> Vec<(String, Vec<u8>)> {
             }
         }
         if line.contains("END CERTIFICATE") || line.contains("END PUBLIC") {
-            public = false;
+            in_public_block = false;
         }
     }
     secrets
 }
 
-/// Public keys, fingerprints, ids and addresses stand beside secrets and are no secrets.
+/// Whether `word` looks like a secret, rather than a public key, fingerprint, ID or address in the same file.
 fn is_key_like(line: &str, word: &str) -> bool {
     let line = line.to_lowercase();
     let is_public = [
@@ -73,7 +75,7 @@ fn is_key_like(line: &str, word: &str) -> bool {
     ]
     .iter()
     .any(|mark| line.contains(mark));
-    // Ids are no secrets: they stand in every log on purpose.
+    // IDs are not secret and are logged on purpose.
     let is_id = word.len() == 26 && word.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_uppercase());
     let mixed = word.bytes().any(|b| b.is_ascii_digit()) && word.bytes().any(|b| b.is_ascii_alphabetic());
     !is_public && !is_id && mixed
@@ -97,8 +99,8 @@ fn secrets_stay_in_their_files() {
     scenario.backup();
     scenario.change();
     scenario.backup();
-    // A host that joins deletes its token's file.
-    let (first, used) = (
+    // Joining deletes the token file, so keep a copy.
+    let (token_file, token_copy) = (
         scenario.cluster.dir().join("db1.token"),
         scenario.cluster.dir().join("used.token"),
     );
@@ -106,16 +108,16 @@ fn secrets_stay_in_their_files() {
         .cluster
         .ctl(["token", "create", "db1", "--out", "db1.token"])
         .ok();
-    fs::copy(&first, &used).unwrap();
-    scenario.cluster.rejoin_agent("db1", &first, &[]);
-    assert!(!first.exists(), "the file of a used token is still there");
+    fs::copy(&token_file, &token_copy).unwrap();
+    scenario.cluster.rejoin_agent("db1", &token_file, &[]);
+    assert!(!token_file.exists(), "the used token's file was not deleted");
     let cluster = &scenario.cluster;
 
-    let mut said = String::new();
-    // Answers and errors of many calls, some of them wrong.
+    let mut all_output = String::new();
+    // Collect the output and errors of many commands, some of them invalid.
     let kit = cluster.kit();
     let kit_text = kit.to_string_lossy().into_owned();
-    let token = used;
+    let token = token_copy;
     let token_text = token.to_string_lossy().into_owned();
     let store = format!("file://{}", cluster.store_dir().display());
     for args in [
@@ -141,9 +143,9 @@ fn secrets_stay_in_their_files() {
         &["restore", "web1/nothing", "--to", "nowhere"],
     ] {
         let output = cluster.ctl(args);
-        said += &format!("{}\n{}\n{}\n", output.call, output.text(), output.stderr);
+        all_output += &format!("{}\n{}\n{}\n", output.call, output.text(), output.stderr);
     }
-    // A used token is refused, without being repeated.
+    // A used token is refused, and the error does not echo it.
     let mut command = cluster.command(&cluster.binaries().agent());
     command.args(["join", "--token-file"]).arg(&token);
     command.args([
@@ -156,18 +158,18 @@ fn secrets_stay_in_their_files() {
     ]);
     let output = Output::of(command);
     assert_ne!(output.code, 0, "a token was used twice");
-    said += &format!("{}\n{}\n", output.text(), output.stderr);
+    all_output += &format!("{}\n{}\n", output.text(), output.stderr);
     for process in [cluster.controller(), cluster.agent_process(AGENT)] {
-        said += &process.lines().join("\n");
+        all_output += &process.lines().join("\n");
         for file in ["cmdline", "environ"] {
             let bytes = fs::read(format!("/proc/{}/{file}", process.pid())).unwrap();
-            said += &String::from_utf8_lossy(&bytes);
+            all_output += &String::from_utf8_lossy(&bytes);
         }
     }
     assert!(
-        said.lines().count() > 100,
-        "log level trace says more than {} lines",
-        said.lines().count()
+        all_output.lines().count() > 100,
+        "expected more than {} lines at log level trace",
+        all_output.lines().count()
     );
 
     let mut secret_files = vec![kit, token];
@@ -184,17 +186,17 @@ fn secrets_stay_in_their_files() {
     }
     assert!(
         secrets.len() >= 5,
-        "only {} secrets were found to look for",
+        "found only {} secrets to search for",
         secrets.len()
     );
     let leaked: Vec<&String> = secrets
         .iter()
-        .filter(|(_, secret)| contains(said.as_bytes(), secret))
+        .filter(|(_, secret)| contains(all_output.as_bytes(), secret))
         .map(|(file, _)| file)
         .collect();
-    assert!(leaked.is_empty(), "secrets of these files were shown: {leaked:?}");
+    assert!(leaked.is_empty(), "secrets from these files leaked: {leaked:?}");
 
-    // And nobody else on the machine can read them.
+    // Other users of the machine cannot read the secret files.
     use std::os::unix::fs::MetadataExt as _;
     for file in secret_files.iter().filter(|file| file.exists()) {
         let mode = fs::metadata(file).unwrap().mode() & 0o777;

@@ -1,4 +1,5 @@
-//! Who has no certificate holds next to none of a controller's memory, and keeps nobody from joining.
+//! Tests that clients without a certificate use almost none of the controller's memory and do not prevent agents from
+//! joining.
 
 use crate::jobs::memory_bound::{peak, reset};
 use holdfast_integration::harness::Cluster;
@@ -10,9 +11,9 @@ use holdfast_proto::v1::{JoinRequest, agent_service_client::AgentServiceClient};
 use std::{fs, net::TcpStream};
 
 const STRANGERS: usize = 100;
-/// What they may take, all together.
+/// Maximum memory that all unauthenticated clients may use together.
 const MEMORY_MAX: u64 = 20 << 20;
-/// Far more than a request to join is long.
+/// A request size far above that of any valid join request.
 const LONG: usize = 1 << 20;
 
 #[test]
@@ -33,8 +34,8 @@ fn a_hundred_strangers_cost_little_and_hosts_join_beside_them() {
         .map(|_| TcpStream::connect(cluster.address()).unwrap())
         .collect();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let strangers = runtime.block_on(async {
-        let (mut strangers, options) = (Vec::new(), ConnectOptions::default());
+    let clients = runtime.block_on(async {
+        let (mut clients, options) = (Vec::new(), ConnectOptions::default());
         for _ in 0..STRANGERS {
             let joining = connect_join(&token.addresses, token.ca_fingerprint, token.cluster, &options);
             let (connection, _) = joining.await.unwrap();
@@ -46,22 +47,26 @@ fn a_hundred_strangers_cost_little_and_hosts_join_beside_them() {
                 };
                 client.join(request).await
             });
-            strangers.push((connection, call));
+            clients.push((connection, call));
         }
         let mut connections = Vec::new();
-        for (connection, call) in strangers {
-            assert!(call.await.unwrap().is_err(), "a request of that length was taken");
+        for (connection, call) in clients {
+            assert!(call.await.unwrap().is_err(), "an oversized request was accepted");
             connections.push(connection);
         }
         connections
     });
-    let taken = peak(cluster.controller()).saturating_sub(before);
-    println!("{STRANGERS} strangers took {} KiB", taken >> 10);
-    assert!(taken < MEMORY_MAX, "strangers took {} MiB", taken >> 20);
+    let used = peak(cluster.controller()).saturating_sub(before);
+    println!("{STRANGERS} clients used {} KiB", used >> 10);
+    assert!(
+        used < MEMORY_MAX,
+        "unauthenticated clients used {} MiB",
+        used >> 20
+    );
 
     cluster.rejoin_agent("web2", &path, &[&root]);
     cluster.start_agent("web2", None);
     cluster.wait_connected("web2");
     assert!(cluster.is_connected("web1"));
-    drop((strangers, silent));
+    drop((clients, silent));
 }

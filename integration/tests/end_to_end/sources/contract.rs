@@ -1,4 +1,5 @@
-//! The behaviour that every source kind must have. A kind implements [`Fixture`] and calls [`run`] from one test.
+//! Contract tests for the behaviour that every source kind must have. A kind implements [`Fixture`] and calls [`run`]
+//! from one test.
 
 mod command;
 mod git;
@@ -12,7 +13,7 @@ use std::path::Path;
 
 /// A source of one kind, with its agent and its data.
 pub(crate) trait Fixture: Sized {
-    /// `AGENT/NAME`.
+    /// The source's name, as `AGENT/NAME`.
     const SOURCE: &str;
 
     /// Creates the data, and starts an agent that has a `scratch` directory and may back the data up.
@@ -31,7 +32,7 @@ pub(crate) trait Fixture: Sized {
     fn digest_of(&self, dir: &Path) -> String;
 }
 
-/// Checks backup, restore, dry runs, truncated input, cancellation, a leader failover, and recovery without a controller.
+/// Checks backup, restore, dry runs, truncated input, cancellation, a leader failover, and an offline restore.
 pub(crate) fn run<F: Fixture>() {
     let mut cluster = Cluster::start();
     let mut fixture = F::start(&mut cluster);
@@ -46,12 +47,12 @@ pub(crate) fn run<F: Fixture>() {
     let first = fixture.change();
     assert_reports(cluster.ctl(["check", source]), 0, "no problems found");
     let _ = cluster.backup(source).ok();
-    let (here, there) = (
+    let (local_dir, agent_dir) = (
         cluster.dir().join("here"),
         cluster.dir().join("agent-restores/there"),
     );
-    let _ = cluster.restore(source, &here).ok();
-    assert_eq!(fixture.digest_of(&here), first, "local restore");
+    let _ = cluster.restore(source, &local_dir).ok();
+    assert_eq!(fixture.digest_of(&local_dir), first, "local restore");
     let agent = source.split('/').next().unwrap();
     let _ = cluster
         .ctl([
@@ -60,10 +61,10 @@ pub(crate) fn run<F: Fixture>() {
             "--agent",
             agent,
             "--to",
-            there.to_str().unwrap(),
+            agent_dir.to_str().unwrap(),
         ])
         .ok();
-    assert_eq!(fixture.digest_of(&there), first, "restore on the agent");
+    assert_eq!(fixture.digest_of(&agent_dir), first, "restore on the agent");
     let _ = cluster.ctl(["verify", source, "--test-restore", "--wait"]).ok();
     check_predicts_the_restore(cluster, &fixture, &first);
 
@@ -120,7 +121,7 @@ pub(crate) fn run<F: Fixture>() {
     }
 }
 
-/// `--dry-run` and `plan check` accept exactly the targets that the restore accepts, and change nothing.
+/// Checks that `--dry-run` and `plan check` accept exactly the targets that the restore accepts, and change nothing.
 fn check_predicts_the_restore<F: Fixture>(cluster: &Cluster, fixture: &F, digest: &str) {
     let (source, dir) = (F::SOURCE, cluster.dir().join("agent-restores/checked"));
     let agent = source.split('/').next().unwrap();

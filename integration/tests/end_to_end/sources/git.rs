@@ -134,7 +134,8 @@ fn repositories_refs_and_bundles_are_restored() {
     );
     assert!(entries(&dir.join("scratch")).is_empty());
 
-    // One repository on the agent. A deleted branch returns to it, and a rewritten one is not overwritten.
+    // Restore one repository on the agent. A deleted branch is then restored into it, and a rewritten one is not
+    // overwritten.
     assert_reports(on_agent("forbidden"), 12, "restore_targets");
     assert_reports(
         on_agent("agent-restores/app --repository team/app --dry-run"),
@@ -179,7 +180,7 @@ fn repositories_refs_and_bundles_are_restored() {
     assert!(entries(&dir.join("scratch")).is_empty());
     assert!(ran("uid-65531") && ran(&format!("uid-{OWNER}")) && !ran("uid-0") && !ran("trapped"));
 
-    // One ref as a new repository, and bundles.
+    // Restore one ref as a new repository, then bundles.
     let _ = restore("--repository sha256 --ref main --to one-ref").ok();
     assert_eq!(
         checked_refs(&dir.join("one-ref")),
@@ -215,7 +216,7 @@ fn repositories_refs_and_bundles_are_restored() {
     assert_reports(restore("--to bundles --in-place"), 2, "empty directory");
     assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
 
-    // Everything, from the store and the kit alone.
+    // Restore everything from the store and the kit alone.
     let expected = REPOSITORIES.map(|name| {
         (
             checked_refs(&root.join(name)),
@@ -362,7 +363,7 @@ struct Busy {
     name: String,
     /// The number of acknowledged pushes. Each adds a tag.
     pushes: AtomicU32,
-    /// Git itself does not support `gc --prune=now` during a push.
+    /// Serialises pushes and `gc`: Git itself does not support `gc --prune=now` during a push.
     turn: Mutex<()>,
 }
 
@@ -405,7 +406,7 @@ fn backups_during_pushes_and_gc_pass_fsck() {
     cluster.apply_git(&format!("roots: [{root:?}]"));
     let (stop, collections) = (AtomicBool::new(false), AtomicU32::new(0));
     let running = || busy.iter().cycle().take_while(|_| !stop.load(SeqCst));
-    let mut taken = Vec::new();
+    let mut snapshots = Vec::new();
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         scope.spawn(|| {
@@ -415,19 +416,19 @@ fn backups_during_pushes_and_gc_pass_fsck() {
                 // The next push makes this commit unreachable.
                 let rewritten = git(&work, "commit-tree -m rewritten HEAD^{tree}");
                 let refs = format!("main HEAD:refs/tags/t{number} +{rewritten}:refs/heads/rewritten");
-                let _turn = turn.lock().unwrap();
+                let _guard = turn.lock().unwrap();
                 git(&work, &format!("push -q ../git/{name} {refs}"));
                 pushes.fetch_add(1, SeqCst);
             }
         });
         scope.spawn(|| {
             for Busy { name, turn, .. } in running() {
-                let _turn = turn.lock().unwrap();
+                let _guard = turn.lock().unwrap();
                 git(&root.join(name), "gc -q --prune=now");
                 collections.fetch_add(1, SeqCst);
             }
         });
-        while taken.len() < backups {
+        while snapshots.len() < backups {
             let seen = collections.load(SeqCst);
             wait::until("git gc", || (collections.load(SeqCst) > seen).then_some(()));
             let pushes: Vec<_> = busy
@@ -435,10 +436,10 @@ fn backups_during_pushes_and_gc_pass_fsck() {
                 .map(|repository| repository.pushes.load(SeqCst))
                 .collect();
             let _ = cluster.backup(SOURCE).ok();
-            taken.push((cluster.snapshots(SOURCE).remove(0), pushes));
+            snapshots.push((cluster.snapshots(SOURCE).remove(0), pushes));
         }
     });
-    for (snapshot, pushes) in taken {
+    for (snapshot, pushes) in snapshots {
         let _ = cluster
             .restore(&format!("{SOURCE}@{snapshot}"), &dir.join(&snapshot))
             .ok();

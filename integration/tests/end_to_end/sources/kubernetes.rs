@@ -75,7 +75,8 @@ fn assert_no_leak(cluster: &Cluster) {
     }
 }
 
-/// Returns the number of files. Files can vanish while the processes run.
+/// Asserts that no file below `path` contains the secret, and returns the number of files. Files can vanish while the
+/// processes run.
 fn search(path: &Path) -> usize {
     if !path.is_file() {
         return fs::read_dir(path)

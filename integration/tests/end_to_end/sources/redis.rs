@@ -1,4 +1,4 @@
-//! Backups and restores of a standalone Redis server.
+//! Tests backups and restores of a standalone Redis server.
 
 mod continuous;
 mod deployments;
@@ -18,6 +18,7 @@ pub(crate) fn ctl(cluster: &Cluster, line: &str) -> Output {
     cluster.ctl(line.split_whitespace())
 }
 
+/// Asserts that a command exited with `code` and printed `text` to stdout or stderr.
 #[track_caller]
 pub(crate) fn assert_reports(output: Output, code: i32, text: &str) {
     let output = output.expect_code(code);
@@ -58,7 +59,7 @@ fn every_method_restores_the_same_data_with_appendonly_on_or_off() {
         ));
         cluster.apply_redis(SOURCE, &format!("method: {method}"));
         let forks = server.info("total_forks");
-        // Hash fields expire since Redis 7.4 and Valkey 9. Only Redis loads them incorrectly from an AOF.
+        // Hash fields can expire since Redis 7.4 and Valkey 9. Only Redis loads them incorrectly from an AOF.
         let is_at_risk = method == "aof" && server.query::<String>("INFO keyspace").contains("subexpiry=1");
         let (code, text) = if is_at_risk {
             (4, "hash fields")

@@ -1,5 +1,7 @@
-//! A pack that rotted in the store is found, and the next backup sends again what the host still has: it is whole, and older
-//! snapshots are whole again. A damaged root cannot be sent again, so its source is at risk until it is repaired or replaced.
+//! After a corrupt pack is detected, the next backup uploads the affected data again if the host still has it. This
+//! makes the new snapshot complete and repairs the older ones.
+//!
+//! A damaged root object cannot be uploaded again, so its source is at risk until the root is repaired or replaced.
 
 use holdfast_integration::{
     harness::{Archiving, Cluster, Options, archiving},
@@ -15,7 +17,7 @@ use std::{
 const AGENT: &str = "web1";
 const SOURCE: &str = "web1/data";
 
-/// The longest pack, and its length.
+/// The largest pack and its size.
 fn longest_pack(store: &Path) -> (PathBuf, u64) {
     let dirs = fs::read_dir(store.join("packs")).unwrap().map(Result::unwrap);
     let packs = dirs.flat_map(|dir| fs::read_dir(dir.path()).unwrap().map(Result::unwrap));
@@ -83,7 +85,7 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
             .text()
     };
 
-    // A WAL page that was archived after the only backup.
+    // Damage a WAL page that was archived after the only backup.
     let _ = world.cluster.backup(archiving::SOURCE).ok();
     world.archive_all();
     world.wait_drained();
@@ -106,7 +108,7 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
     assert!(text.contains("later snapshots are not affected"), "{text}");
     let _ = world.started_copy("copy", &["restore", archiving::SOURCE]);
 
-    // The newer of two snapshots, of which the policy keeps one.
+    // Damage the newer of two snapshots, of which the policy keeps one.
     let cluster = &mut world.cluster;
     cluster.add_agent(AGENT, &[&files]);
     cluster

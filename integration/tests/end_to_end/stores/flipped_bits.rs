@@ -1,5 +1,5 @@
-//! Invariant 6: wrong bytes are never returned. Bits are flipped and files cut short in everything that the
-//! store and the state directories hold.
+//! Invariant 6: corrupt data is never returned. The tests flip bits in, and truncate, the files of the store and the
+//! state directories.
 
 use holdfast_integration::{
     harness::Options,
@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-/// Regular files below `dir`, in a fixed order.
+/// The non-empty regular files below `dir`, sorted.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut pending = vec![dir.to_path_buf()];
@@ -42,32 +42,32 @@ struct Damage {
 
 impl Damage {
     fn new(path: &Path, rng: &mut Rng) -> Self {
-        let good = fs::read(path).unwrap();
-        let mut bad = good.clone();
-        let what = if rng.chance(0.2) {
-            let len = rng.index(bad.len());
-            bad.truncate(len);
-            format!("cut {} to {len} of {} bytes", path.display(), good.len())
+        let original = fs::read(path).unwrap();
+        let mut damaged = original.clone();
+        let description = if rng.chance(0.2) {
+            let len = rng.index(damaged.len());
+            damaged.truncate(len);
+            format!("cut {} to {len} of {} bytes", path.display(), original.len())
         } else {
-            let (at, bit) = (rng.index(bad.len()), rng.below(8));
-            bad[at] ^= 1 << bit;
+            let (offset, bit) = (rng.index(damaged.len()), rng.below(8));
+            damaged[offset] ^= 1 << bit;
             format!(
-                "flipped bit {bit} of byte {at} of {} in {}",
-                good.len(),
+                "flipped bit {bit} of byte {offset} of {} in {}",
+                original.len(),
                 path.display()
             )
         };
         let damage = Self {
             path: path.to_path_buf(),
-            good,
-            what,
+            good: original,
+            what: description,
         };
-        damage.put(&bad);
+        damage.put(&damaged);
         damage
     }
 
-    /// In place, as a disk does it: whoever has the file open sees it too. A file that its owner removed
-    /// meanwhile stays removed.
+    /// Overwrites the file in place, as disk corruption would, so that processes that have it open see the change. A
+    /// file that was removed in the meantime is not recreated.
     fn put(&self, bytes: &[u8]) {
         let Ok(file) = fs::File::options().write(true).open(&self.path) else {
             return;
@@ -94,14 +94,14 @@ fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
     scenario.change();
     let second = scenario.backup();
     let store = scenario.cluster.store_dir();
-    // By its end the copies of the catalog are written.
+    // `doctor` waits until the catalog backups are written.
     let _ = scenario.cluster.ctl(["doctor"]).ok();
-    // One kind after the other: packs are many, and roots and keys matter as much.
+    // Damage each kind of object equally often: packs are far more numerous, but roots and keys matter as much.
     let mut kinds: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     for path in files(&store) {
         let kind = path.strip_prefix(&store).unwrap().components().next().unwrap();
         let kind = kind.as_os_str().to_string_lossy().into_owned();
-        // The marker is read when a store is opened, and `tmp` holds nothing that anyone was promised.
+        // Skip the marker, which is read only when a store is opened, and `tmp`, which holds no acknowledged data.
         if ["packs", "roots", "keys", "catalog"].contains(&kind.as_str()) {
             kinds.entry(kind).or_default().push(path);
         }
@@ -118,7 +118,7 @@ fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
     let names: Vec<&String> = kinds.keys().collect();
     let rounds = seed::count(100, 1_000);
     for round in 0..rounds {
-        // The catalog copies come first, because a corrupt pack makes the controller replace them.
+        // The catalog backups come first, because a corrupt pack makes the controller replace them.
         let kind = names[round * names.len() / rounds];
         let path = &kinds[kind][rng.index(kinds[kind].len())];
         let damage = Damage::new(path, &mut rng);
@@ -136,7 +136,7 @@ fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
         assert!(
             found.text().contains(&name[..name.len().min(16)])
                 || found.stderr.contains(&name[..name.len().min(16)]),
-            "verify found something else than {}: {}",
+            "verify reported something other than {}: {}",
             damage.what,
             found.text()
         );
@@ -148,12 +148,12 @@ fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
             count.1 += 1;
             assert!(
                 !restored.stderr.trim().is_empty(),
-                "it failed and did not say why: {}",
+                "the restore failed without a message: {}",
                 damage.what
             );
         }
     }
-    println!("flips and truncations, found by verify, of which restores refused: {counts:?}");
+    println!("faults by kind as (found by verify, failed a restore): {counts:?}");
     scenario.assert_all_restore();
 }
 
@@ -167,42 +167,39 @@ fn damage_to_other_state_is_found_or_harmless() {
     scenario.backup();
     scenario.cluster.kill_agent(AGENT);
     scenario.cluster.stop_controller();
-    let places = [
+    let dirs = [
         scenario.cluster.data_dir(),
         scenario.cluster.agent(AGENT).state_dir.clone(),
         scenario.cluster.store_dir(),
     ];
-    // Every round begins with the same state of all of them: a disk that went back in time is another story.
-    let saved: Vec<PathBuf> = (0..places.len())
+    // Reset all directories together before each round. Rolling back only some of them would be a different fault.
+    let saved: Vec<PathBuf> = (0..dirs.len())
         .map(|number| scenario.cluster.dir().join(format!("saved-{number}")))
         .collect();
-    places
-        .iter()
-        .zip(&saved)
-        .for_each(|(place, saved)| copy(place, saved));
+    dirs.iter().zip(&saved).for_each(|(dir, saved)| copy(dir, saved));
     let (mut refused, mut harmless, mut agents_refused) = (0, 0, 0);
     for round in 0..seed::count(20, 200) {
         // The store has its own test above.
-        let candidates = files(&places[round % 2]);
+        let candidates = files(&dirs[round % 2]);
         let damage = Damage::new(&candidates[rng.index(candidates.len())], &mut rng);
         eprintln!("{}", damage.what);
         scenario.cluster.start_controller(None);
         scenario.cluster.start_agent(AGENT, None);
-        let up = wait::poll(wait::PATIENCE, || {
+        let is_up = wait::poll(wait::PATIENCE, || {
             let controller = scenario.cluster.controller();
             if controller.exited().is_some() {
                 return Some(false);
             }
             (scenario.cluster.ctl(["status"]).code == 0).then_some(true)
         })
-        .unwrap_or_else(|| panic!("neither up nor refused: {}", damage.what));
-        if up {
+        .unwrap_or_else(|| panic!("the controller neither started nor exited: {}", damage.what));
+        if is_up {
             harmless += 1;
             scenario.assert_all_restore();
             // The agent may refuse its damaged state, but what it backs up must be right.
             let connected = wait::poll(Duration::from_secs(5), || {
-                let gone = scenario.cluster.agent_process(AGENT).exited().is_some();
-                (gone || scenario.cluster.is_connected(AGENT)).then_some(!gone)
+                let has_exited = scenario.cluster.agent_process(AGENT).exited().is_some();
+                (has_exited || scenario.cluster.is_connected(AGENT)).then_some(!has_exited)
             });
             if connected != Some(true) {
                 agents_refused += 1;
@@ -213,20 +210,17 @@ fn damage_to_other_state_is_found_or_harmless() {
             }
         } else {
             refused += 1;
-            let said = scenario.cluster.controller().tail(20);
+            let log = scenario.cluster.controller().tail(20);
             assert!(
-                !said.contains("panicked"),
-                "a panic instead of an error: {}\n{said}",
+                !log.contains("panicked"),
+                "a panic instead of an error: {}\n{log}",
                 damage.what
             );
         }
         scenario.cluster.kill_agent(AGENT);
         scenario.cluster.kill_controller();
         drop(damage);
-        places
-            .iter()
-            .zip(&saved)
-            .for_each(|(place, saved)| copy(saved, place));
+        dirs.iter().zip(&saved).for_each(|(dir, saved)| copy(saved, dir));
     }
     println!(
         "damaged state files: {refused} refused by the controller, {agents_refused} by the agent, {} harmless",
@@ -234,7 +228,7 @@ fn damage_to_other_state_is_found_or_harmless() {
     );
 }
 
-/// A fresh copy of a directory.
+/// Replaces `to` with a copy of `from`.
 fn copy(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).unwrap();

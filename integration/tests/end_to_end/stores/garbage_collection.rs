@@ -1,4 +1,4 @@
-//! Invariant 3: nothing that a root reaches is ever deleted, and what nothing reaches is freed.
+//! Invariant 3: data reachable from a root is never deleted, and unreachable data is freed.
 
 use holdfast_integration::{
     bench::measure::stored_bytes,
@@ -23,7 +23,8 @@ fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
     };
     let mut scenario = Scenario::start(options, seed, 150);
     for number in 0..seed::count(4, 12) {
-        // Shared, changed and unique content in every snapshot. No edit sees a unique file, which it could remove or rename.
+        // Every snapshot has shared, changed and unique content. The unique file is absent during the random edits,
+        // which could remove or rename it.
         if number > 0 {
             fs::remove_file(scenario.root().join(format!("unique-{}", number - 1))).unwrap();
         }
@@ -37,8 +38,8 @@ fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
     let store = scenario.cluster.store_dir().join("packs");
     let mut days = 0;
     while scenario.noted().len() > 1 {
-        let noted = scenario.noted();
-        let victim = noted[rng.index(noted.len())].clone();
+        let snapshots = scenario.noted();
+        let victim = snapshots[rng.index(snapshots.len())].clone();
         let _ = scenario
             .cluster
             .ctl(["snapshot", "delete", &format!("{SOURCE}@{victim}")])
@@ -47,7 +48,7 @@ fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
             !scenario.cluster.snapshots(SOURCE).contains(&victim),
             "a deleted snapshot is shown as visible"
         );
-        // Within the undo period it comes back whole, gc or not.
+        // Within the undo period, the snapshot can be undeleted intact, even after garbage collection.
         let _ = scenario.cluster.ctl(["gc"]).ok();
         let _ = scenario.cluster.ctl(["snapshot", "undelete", &victim]).ok();
         scenario.assert_restores(&victim);
@@ -56,12 +57,12 @@ fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
             .ctl(["snapshot", "delete", &format!("{SOURCE}@{victim}")])
             .ok();
         scenario.forget(&victim);
-        // What was deleted within a day stays, whoever asks.
+        // Snapshots deleted less than a day ago are retained, even with `--ignore-undo-period`.
         let before = stored_bytes(&store);
         let _ = scenario.cluster.ctl(["gc", "--ignore-undo-period"]).ok();
         assert!(
             before <= stored_bytes(&store) + (1 << 20),
-            "gc freed what was just deleted"
+            "gc freed a snapshot that was just deleted"
         );
         days += 1;
         fs::write(clock.path(), (days * 25 * 3600).to_string()).unwrap();
@@ -73,20 +74,17 @@ fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
         assert_eq!(stored_bytes(&store), before, "a dry run changed the store");
         let _ = scenario.cluster.ctl(["gc", "--ignore-undo-period"]).ok();
         let freed = before.saturating_sub(stored_bytes(&store));
-        assert!(
-            freed > 2 << 20,
-            "gc freed {freed} of 3 MiB that nothing holds any more"
-        );
+        assert!(freed > 2 << 20, "gc freed {freed} of 3 MiB of unreferenced data");
         scenario.assert_all_restore();
         let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
     }
-    // What was freed is not believed to be there: the same content is sent again.
+    // Freed content is no longer treated as stored, so it is uploaded again.
     scenario.change();
     scenario.backup();
     scenario.assert_all_restore();
 }
 
-/// Files and a PostgreSQL server that archives, under a clock that the test moves.
+/// A file source and an archiving PostgreSQL server, with a clock that the test controls.
 struct Busy {
     scenario: Scenario,
     server: Server,
@@ -126,7 +124,7 @@ impl Busy {
         }
     }
 
-    /// Runs a command beside the others, from some moment on.
+    /// Runs `holdfastctl` in a background thread after a random delay.
     fn spawn(&self, args: &[&str], rng: &mut Rng) -> thread::JoinHandle<Output> {
         let cluster = &self.scenario.cluster;
         let mut command = cluster.command(&cluster.binaries().ctl());
@@ -138,26 +136,26 @@ impl Busy {
         })
     }
 
-    /// Writes a row and ends its segment, whose name is returned.
+    /// Inserts a row and switches the WAL segment. Returns the name of the finished segment.
     fn write_wal(&self) -> String {
         self.server.execute("INSERT INTO rounds VALUES (1)");
         self.server.query("SELECT pg_walfile_name(pg_switch_wal())")
     }
 
-    /// Kills one process or none, and starts it again; true when that was the controller.
+    /// Kills and restarts at most one random process. Returns whether it was the controller.
     fn kill_one(&mut self, rng: &mut Rng) -> bool {
         let cluster = &mut self.scenario.cluster;
-        let who = rng.index(4);
-        if let Some(agent) = [AGENT, archiving::AGENT].get(who) {
+        let victim = rng.index(4);
+        if let Some(agent) = [AGENT, archiving::AGENT].get(victim) {
             cluster.kill_agent(agent);
             cluster.start_agent(agent, None);
-        } else if who == 2 {
+        } else if victim == 2 {
             cluster.kill_controller();
             cluster.start_controller(None);
             cluster.wait_ready();
         }
         self.wait_connected();
-        who == 2
+        victim == 2
     }
 
     fn wait_connected(&self) {
@@ -169,13 +167,13 @@ impl Busy {
     fn round(&mut self, rng: &mut Rng) {
         self.scenario.change();
         let mut bytes = vec![0; 1 << 20];
-        // Content comes back when its old packs are about to go.
+        // Few seeds, so that content reappears just as its old packs are about to be deleted.
         Rng::new(rng.below(5)).fill(&mut bytes);
         fs::write(self.scenario.root().join("changes-whole"), bytes).unwrap();
         self.scenario.look();
-        let noted = self.scenario.noted();
+        let snapshots = self.scenario.noted();
         let (id, to) = (
-            &noted[rng.index(noted.len())],
+            &snapshots[rng.index(snapshots.len())],
             tempfile::tempdir_in(self.scenario.cluster.dir()).unwrap(),
         );
         let restore = self.spawn(
@@ -194,7 +192,7 @@ impl Busy {
         self.write_wal();
         wait::pause_for(Duration::from_millis(rng.below(900)));
         let was_controller = self.kill_one(rng);
-        // Refused while another collection runs, or cut off.
+        // These commands may fail: another collection may be running, or the kill may interrupt them.
         for other in others {
             let _ = other.join().unwrap();
         }
@@ -207,9 +205,9 @@ impl Busy {
                 &tree::read(&restored_root(to.path(), self.scenario.root())),
             );
         }
-        // A new segment also wakes an archiver that has given up for a minute.
+        // A new segment also wakes the archiver if it has backed off for a minute.
         let last = self.write_wal();
-        wait::until("the backup to be over, and the WAL archived", || {
+        wait::until("the backup to finish and the WAL to be archived", || {
             let sources = self
                 .scenario
                 .cluster
@@ -231,12 +229,12 @@ impl Busy {
         }
     }
 
-    /// The last backup and the WAL since then bring every row back, while a collection runs.
+    /// Asserts that the last backup and the later WAL restore every row while garbage collection runs.
     fn assert_recovers(&self, rng: &mut Rng) {
-        let collect = self.spawn(&COLLECT, rng);
+        let gc = self.spawn(&COLLECT, rng);
         let to = self.base.path().join("restored");
         let _ = self.scenario.cluster.restore(archiving::SOURCE, &to).ok();
-        let _ = collect.join().unwrap();
+        let _ = gc.join().unwrap();
         fs::OpenOptions::new()
             .append(true)
             .open(to.join("postgresql.auto.conf"))
@@ -261,8 +259,8 @@ impl Busy {
     }
 }
 
-/// Collections run beside backups, archiving and restores; snapshots and WAL are forgotten; a day passes; and the controller or an
-/// agent is killed at any moment.
+/// Garbage collection runs concurrently with backups, archiving and restores. Meanwhile snapshots and WAL are deleted,
+/// days pass, and the controller or an agent is killed at random moments.
 #[test]
 fn collections_beside_backups_wal_restores_and_kills_delete_only_garbage() {
     let seed = seed::of_run("gc-beside");
@@ -282,25 +280,22 @@ fn collections_beside_backups_wal_restores_and_kills_delete_only_garbage() {
     let cluster = &busy.scenario.cluster;
     let mut day = rounds;
     wait::until("the oldest WAL to be deleted, and all garbage to be gone", || {
-        let rest = cluster.ctl(COLLECT);
+        let gc = cluster.ctl(COLLECT);
         let journal = cluster
             .ctl(["get", "journal", archiving::SOURCE, "-o", "name"])
             .ok()
             .text();
-        let all = cluster
+        let all_snapshots = cluster
             .ctl(["get", "snapshots", SOURCE, "--include-deleted", "-o", "json"])
             .ok()
             .rows();
-        let is_forgotten =
-            all.len() == busy.scenario.noted().len() && !journal.contains("000000010000000000000003");
-        if !is_forgotten && day < rounds + 10 {
+        let is_purged = all_snapshots.len() == busy.scenario.noted().len()
+            && !journal.contains("000000010000000000000003");
+        if !is_purged && day < rounds + 10 {
             day += 1;
             busy.set_day(day);
         }
-        (is_forgotten
-            && rest.code == 0
-            && rest.json()["packs_deleted"] == 0
-            && rest.json()["packs_rewritten"] == 0)
+        (is_purged && gc.code == 0 && gc.json()["packs_deleted"] == 0 && gc.json()["packs_rewritten"] == 0)
             .then_some(())
     });
     let _ = cluster.ctl(["verify", "--read-data"]).ok();

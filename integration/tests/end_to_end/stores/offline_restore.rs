@@ -1,5 +1,4 @@
-//! Invariant 10: one site and the recovery kit restore all, with no controller. And nothing that was forged
-//! is believed.
+//! Invariant 10: one store and the recovery kit restore everything without a controller. Forged objects are rejected.
 
 use holdfast_integration::{
     harness::{Cluster, Options, Output, restored_root},
@@ -12,7 +11,7 @@ use std::{
     process::Command,
 };
 
-/// `recover` as on a machine that has nothing but the store and the kit.
+/// Runs `holdfastctl recover` as on a machine that has only the store and the kit.
 fn recover(cluster: &Cluster, store: &Path, kit: &Path, args: &[&str]) -> Output {
     let mut command = cluster.command(&cluster.binaries().ctl());
     command
@@ -25,7 +24,7 @@ fn recover(cluster: &Cluster, store: &Path, kit: &Path, args: &[&str]) -> Output
     Output::of(command)
 }
 
-/// A scenario with two snapshots, whose controller and agent are gone for good.
+/// Returns a scenario with two snapshots whose controller and agent are permanently lost, and the snapshot IDs.
 fn lost(name: &str) -> (Scenario, Vec<String>) {
     let mut scenario = Scenario::start(Options::default(), seed::of_run(name), 200);
     let first = scenario.backup();
@@ -39,7 +38,7 @@ fn lost(name: &str) -> (Scenario, Vec<String>) {
     (scenario, vec![first, second])
 }
 
-/// The only files below `dir`, which must exist.
+/// All files below `dir`, which must exist, in sorted order.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display())) {
@@ -87,7 +86,7 @@ fn roots_and_keys_of_another_cluster_are_refused() {
     let store = scenario.cluster.store_dir();
     let kit = scenario.cluster.kit();
     let to = scenario.cluster.dir().join("forged");
-    let try_it = |id: &str| {
+    let assert_refused = |id: &str| {
         let _ = fs::remove_dir_all(&to);
         let output = recover(
             &scenario.cluster,
@@ -95,51 +94,52 @@ fn roots_and_keys_of_another_cluster_are_refused() {
             &kit,
             &[id, "--to", to.to_str().unwrap()],
         );
-        assert_ne!(output.code, 0, "something forged was believed: {}", output.text());
+        assert_ne!(output.code, 0, "a forged object was accepted: {}", output.text());
         assert!(!output.stderr.trim().is_empty(), "refused without a reason");
-        let left = if to.exists() { files(&to) } else { Vec::new() };
+        let written = if to.exists() { files(&to) } else { Vec::new() };
         assert!(
-            left.is_empty(),
+            written.is_empty(),
             "refused, and yet {} files were written",
-            left.len()
+            written.len()
         );
     };
 
-    // A root that another cluster's agent signed, in the place of ours.
+    // Replace our root with one that another cluster's agent signed.
     let root_of = |store: &Path, id: &str| {
         files(&store.join("roots"))
             .into_iter()
             .find(|path| path.file_name().unwrap().to_string_lossy().starts_with(id))
             .unwrap_or_else(|| panic!("no root object of snapshot {id}"))
     };
-    let ours = root_of(&store, &ids[1]);
-    let theirs = fs::read(root_of(&other.cluster.store_dir(), &other_ids[1])).unwrap();
-    let good = fs::read(&ours).unwrap();
-    replace(&ours, &theirs);
-    try_it(&ids[1]);
-    // An older root of our own, passed off as a newer one.
-    replace(&ours, &fs::read(root_of(&store, &ids[0])).unwrap());
-    try_it(&ids[1]);
-    // One bit of the signature.
+    let root_path = root_of(&store, &ids[1]);
+    let foreign_root = fs::read(root_of(&other.cluster.store_dir(), &other_ids[1])).unwrap();
+    let good = fs::read(&root_path).unwrap();
+    replace(&root_path, &foreign_root);
+    assert_refused(&ids[1]);
+    // Pass off an older root of our own as the newer one.
+    replace(&root_path, &fs::read(root_of(&store, &ids[0])).unwrap());
+    assert_refused(&ids[1]);
+    // Flip one bit of the signature.
     let mut flipped = good.clone();
     *flipped.last_mut().unwrap() ^= 1;
-    replace(&ours, &flipped);
-    try_it(&ids[1]);
-    replace(&ours, &good);
+    replace(&root_path, &flipped);
+    assert_refused(&ids[1]);
+    replace(&root_path, &good);
 
-    // A key object that another cluster's admin signed, and no copy of ours.
+    // Replace our key objects with one that another cluster's administrator signed, and delete the catalog backups that
+    // contain ours.
     fs::remove_dir_all(store.join("catalog")).unwrap();
     let our_keys = files(&store.join("keys"));
-    let their_key = fs::read(&files(&other.cluster.store_dir().join("keys"))[0]).unwrap();
+    let foreign_key = fs::read(&files(&other.cluster.store_dir().join("keys"))[0]).unwrap();
     let good_keys: Vec<_> = our_keys.iter().map(|path| fs::read(path).unwrap()).collect();
-    our_keys.iter().for_each(|path| replace(path, &their_key));
-    try_it(&ids[1]);
+    our_keys.iter().for_each(|path| replace(path, &foreign_key));
+    assert_refused(&ids[1]);
     our_keys
         .iter()
         .zip(&good_keys)
         .for_each(|(path, good)| replace(path, good));
 
-    // Another cluster's kit opens nothing.
+    // Another cluster's kit cannot open the store.
     let output = recover(
         &scenario.cluster,
         &store,
@@ -147,7 +147,7 @@ fn roots_and_keys_of_another_cluster_are_refused() {
         &[&ids[1], "--to", to.to_str().unwrap()],
     );
     assert_ne!(output.code, 0, "a foreign kit opened the store");
-    // And with everything as it was, it works: the refusals above had the right cause.
+    // With the original objects back, the restore works, so the forgeries caused the refusals above.
     let _ = fs::remove_dir_all(&to);
     let _ = recover(
         &scenario.cluster,
@@ -180,7 +180,7 @@ fn a_store_without_its_marker_is_offline_and_never_empty() {
     );
 }
 
-/// Stops the controller, has `cp` or `mv` put its state elsewhere, or back, and starts it.
+/// Stops the controller, copies or moves its state with `program` (`cp` or `mv`), and starts it again.
 fn restart_with(cluster: &mut Cluster, program: &str, from: &Path, to: &Path) {
     cluster.stop_controller();
     let _ = fs::remove_dir_all(to);

@@ -1,4 +1,7 @@
-//! Copies in further stores: each restores alone, heals the others, and loses nothing because another store did.
+//! Tests secondary stores: each can be restored from on its own, repairs the others, and loses nothing when another
+//! store loses data.
+//!
+//! This module also holds the helpers that its submodules share.
 
 mod accounts;
 mod after;
@@ -63,7 +66,7 @@ fn set_policy(scenario: &Scenario, lines: &str) {
     ));
 }
 
-/// One snapshot, which the store `copy` has too.
+/// Returns a scenario with one snapshot that is replicated to the store `copy`, that store's path, and the snapshot ID.
 fn copied(name: &str) -> (Scenario, PathBuf, String) {
     let mut scenario = scenario(name);
     let copy = add_store(&scenario.cluster);
@@ -81,6 +84,7 @@ fn row(cluster: &Cluster, store: &str) -> Value {
         .remove(0)
 }
 
+/// Waits until `store` is in `state`, and returns its row of `get stores`.
 fn wait_for(cluster: &Cluster, store: &str, state: &str) -> Value {
     let found = wait::poll(wait::PATIENCE, || {
         Some(row(cluster, store)).filter(|row| row["state"] == state)
@@ -113,7 +117,7 @@ fn restart(cluster: &mut Cluster) {
     cluster.wait_ready();
 }
 
-/// Packs and roots of a store, relative to it.
+/// The sorted paths of a store's packs and roots, relative to the store.
 fn objects(store: &Path) -> Vec<PathBuf> {
     let entries = |dir: PathBuf| {
         fs::read_dir(dir)
@@ -133,15 +137,15 @@ fn objects(store: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Changes a byte at so many hundredths of a file.
-fn flip(path: &Path, hundredths: u64) {
+/// Inverts the byte at `percent` of the file's length.
+fn flip(path: &Path, percent: u64) {
     let file = fs::File::options().read(true).write(true).open(path).unwrap();
-    let (at, mut byte) = (file.metadata().unwrap().len() * hundredths / 100, [0]);
-    file.read_exact_at(&mut byte, at).unwrap();
-    file.write_all_at(&[!byte[0]], at).unwrap();
+    let (offset, mut byte) = (file.metadata().unwrap().len() * percent / 100, [0]);
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[!byte[0]], offset).unwrap();
 }
 
-/// `from` is the location, and further arguments that reach it.
+/// Runs `holdfastctl recover`. `from` is the store's location, followed by any arguments needed to access it.
 fn recover(cluster: &Cluster, from: &[&str], args: &[&str]) -> Output {
     cluster.ctl([&["recover", "--kit", "kit.txt", "--from"], from, args].concat())
 }
@@ -164,15 +168,15 @@ fn assert_recovers(scenario: &Scenario, from: &[&str], id: &str) {
 #[test]
 fn a_copy_restores_alone_and_its_lag_is_never_understated() {
     let (mut scenario, copy, first) = copied("lag");
-    let (drawer, primary) = (copy.with_file_name("drawer"), scenario.cluster.store_dir());
-    rename(&copy, &drawer);
+    let (offline_path, primary) = (copy.with_file_name("drawer"), scenario.cluster.store_dir());
+    rename(&copy, &offline_path);
     fs::create_dir(&copy).unwrap();
     scenario.change();
     let second = scenario.backup();
-    let lacking = objects(&primary)
+    let missing = objects(&primary)
         .into_iter()
-        .filter(|name| !drawer.join(name).exists());
-    let bytes: u64 = lacking
+        .filter(|name| !offline_path.join(name).exists());
+    let bytes: u64 = missing
         .map(|name| primary.join(name).metadata().unwrap().len())
         .sum();
     let cluster = &mut scenario.cluster;
@@ -189,10 +193,11 @@ fn a_copy_restores_alone_and_its_lag_is_never_understated() {
     )
     .unwrap();
     restart(cluster);
-    let away = wait_for(cluster, "copy", "away");
+    let offline_row = wait_for(cluster, "copy", "away");
     assert!(
-        away["missing_bytes"].as_u64() >= Some(bytes) && away["lag_seconds"].as_u64() >= Some(2 * DAY),
-        "{away}"
+        offline_row["missing_bytes"].as_u64() >= Some(bytes)
+            && offline_row["lag_seconds"].as_u64() >= Some(2 * DAY),
+        "{offline_row}"
     );
     assert!(
         cluster
@@ -203,7 +208,7 @@ fn a_copy_restores_alone_and_its_lag_is_never_understated() {
     );
     let gauge = format!(
         "holdfast_copy_missing_bytes{{site=\"standby\",store=\"copy\"}} {}",
-        away["missing_bytes"]
+        offline_row["missing_bytes"]
     );
     wait::until("the gauge", || {
         crate::monitoring::metrics::get(port, "/metrics").filter(|body| body.contains(&gauge))
@@ -211,8 +216,8 @@ fn a_copy_restores_alone_and_its_lag_is_never_understated() {
 
     // Nothing was written to the empty mount point.
     fs::remove_dir(&copy).unwrap();
-    rename(&drawer, &copy);
-    // A host whose policy names no site stays out, and is not missed there.
+    rename(&offline_path, &copy);
+    // A host whose policy names no site is not replicated, and does not count as missing from the secondary store.
     let other = cluster.dir().join("other");
     fs::create_dir(&other).unwrap();
     cluster.add_agent("web2", &[&other]);
@@ -236,7 +241,7 @@ fn a_copy_restores_alone_and_its_lag_is_never_understated() {
 fn wrong_places_are_refused_and_capacity_holds() {
     let (mut scenario, copy, _) = copied("refused");
     let (cluster, other) = (&scenario.cluster, self::scenario("other"));
-    for (document, why) in [
+    for (document, expected) in [
         (store_document("b", &cluster.store_dir()), "is the primary store"),
         (store_document("b", &copy), "already contains store copy"),
         (store_document("b", &copy.join("tmp")), "inside another store"),
@@ -250,7 +255,10 @@ fn wrong_places_are_refused_and_capacity_holds() {
         ),
     ] {
         let refused = try_apply(cluster, &document);
-        assert!(refused.code != 0 && refused.stderr.contains(why), "{refused:?}");
+        assert!(
+            refused.code != 0 && refused.stderr.contains(expected),
+            "{refused:?}"
+        );
     }
     cluster.apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
     let before = objects(&copy);
@@ -272,7 +280,7 @@ fn disks_take_turns_and_meet_the_rule() {
     let not_met = |cluster: &Cluster| {
         cluster.ctl(["status", "-o", "json"]).ok().json()["rule_3_2_1_1_0"]["not_met"].to_string()
     };
-    // A directory beside the primary store is no further copy.
+    // A directory on the same disk as the primary store does not count as another copy.
     add_store(&scenario.cluster);
     set_policy(&scenario, "sites: [standby]");
     scenario.backup();
@@ -280,7 +288,7 @@ fn disks_take_turns_and_meet_the_rule() {
     assert!(not_met(&scenario.cluster).contains("3 copies"));
     assert!(status(&scenario.cluster).contains("copies (2 of 3)"));
     let mut disks = Vec::new();
-    for (name, lacks) in [
+    for (name, expected_unmet) in [
         ("odd", r#"["0 errors","1 offline","1 offsite"]"#),
         ("even", r#"["0 errors"]"#),
     ] {
@@ -292,7 +300,7 @@ fn disks_take_turns_and_meet_the_rule() {
         scenario.change();
         let id = scenario.backup();
         wait_for(&scenario.cluster, name, "ok");
-        assert_eq!(not_met(&scenario.cluster), lacks);
+        assert_eq!(not_met(&scenario.cluster), expected_unmet);
         fs::remove_file(&mount).unwrap();
         wait_for(&scenario.cluster, name, "away");
         assert_recovers(&scenario, &[disk.path().to_str().unwrap()], &id);
@@ -315,12 +323,12 @@ fn disks_take_turns_and_meet_the_rule() {
 #[test]
 fn a_disk_that_is_forgotten_rotten_or_unreadable_is_not_called_ok() {
     let (mut scenario, copy, id) = copied("carried");
-    let (drawer, marker) = (copy.with_file_name("drawer"), copy.join("holdfast-store.toml"));
+    let (offline_path, marker) = (copy.with_file_name("drawer"), copy.join("holdfast-store.toml"));
     scenario
         .cluster
         .apply(&(store_document("copy", &copy) + "removable: true\nmax_lag: 15d\n"));
     set_policy(&scenario, "sites: [standby]\nmax_lag: 100d");
-    rename(&copy, &drawer);
+    rename(&copy, &offline_path);
     scenario.backup();
     let cluster = &scenario.cluster;
     set_clock(cluster, 40 * DAY);
@@ -328,15 +336,15 @@ fn a_disk_that_is_forgotten_rotten_or_unreadable_is_not_called_ok() {
         status(cluster).contains("its `max_lag` is 15 days").then_some(())
     });
 
-    objects(&drawer)
+    objects(&offline_path)
         .iter()
-        .for_each(|name| flip(&drawer.join(name), 50));
-    rename(&drawer, &copy);
+        .for_each(|name| flip(&offline_path.join(name), 50));
+    rename(&offline_path, &copy);
     wait_for(cluster, "copy", "ok");
-    rename(&copy, &drawer);
+    rename(&copy, &offline_path);
     assert_recovers(&scenario, &["drawer"], &id);
 
-    rename(&drawer, &copy);
+    rename(&offline_path, &copy);
     let text = fs::read_to_string(&marker).unwrap();
     fs::write(&marker, "").unwrap();
     wait::until("the marker's text", || {
@@ -382,7 +390,8 @@ fn a_source_is_pending_until_its_new_roots_are_backed_up() {
         .ok();
     assert_eq!(verdict(), pending);
 
-    // A takeover forgets neither that nor a corrupt pack. `doctor` waits for the catalog copy.
+    // A takeover preserves both the pending state and the record of a corrupt pack. `doctor` waits for the catalog
+    // backup.
     let store = cluster.store_dir();
     let paths = objects(&store).into_iter().map(|name| store.join(name));
     let pack = paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap();

@@ -1,5 +1,5 @@
-//! One store and the recovery kit bring everything back: also when the store lost a file, and into a new controller. A copy of the
-//! store that cannot is told.
+//! Tests that one store and the recovery kit are enough to restore everything, even if the store lost a file or the
+//! controller is new. An incomplete copy of the store is reported.
 
 use holdfast_integration::{
     harness::{Archiving, Cluster, Options, Output, Server, archiving},
@@ -20,7 +20,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     all
 }
 
-/// A command that takes the cluster's store and a kit.
+/// Runs `holdfastctl` with `--from` set to the cluster's store and with `--kit`.
 pub(crate) fn with_kit(cluster: &Cluster, kit: &Path, args: &[&str]) -> Output {
     let store = cluster.store_dir();
     cluster.ctl(
@@ -33,7 +33,8 @@ fn list(cluster: &Cluster) -> Output {
     with_kit(cluster, &cluster.kit(), &["recover", "--list"])
 }
 
-/// Of the server only its store is left, and a new cluster is founded over that. Returns the old kit.
+/// Deletes all controller state except the store, and initialises a new cluster on that store. Returns the path of the
+/// old kit.
 pub(crate) fn found_anew(cluster: &mut Cluster) -> PathBuf {
     cluster.kill_controller();
     let (kit, old_kit, dir) = (
@@ -90,12 +91,15 @@ fn keys_and_catalog_lie_there_twice_and_are_put_back() {
     let _ = cluster.ctl(["doctor", "--kit", kit]).ok();
     let store = cluster.store_dir();
     let key = files(&store.join("keys")).remove(0);
-    let good = fs::read(&key).unwrap();
+    let original = fs::read(&key).unwrap();
     fs::remove_file(&key).unwrap();
     fs::write(files(&store.join("catalog")).last().unwrap(), "rotten").unwrap();
     assert!(list(cluster).ok().text().contains(&id));
-    let told = cluster.ctl(["doctor"]).expect_code(4).text();
-    assert!(told.contains("keys/") && told.contains("catalog/"), "{told}");
+    let output = cluster.ctl(["doctor"]).expect_code(4).text();
+    assert!(
+        output.contains("keys/") && output.contains("catalog/"),
+        "{output}"
+    );
     let _ = cluster.ctl(["verify"]).ok();
 
     cluster.stop_controller();
@@ -103,7 +107,7 @@ fn keys_and_catalog_lie_there_twice_and_are_put_back() {
     fs::remove_dir_all(store.join("catalog")).unwrap();
     cluster.start_controller(None);
     cluster.wait_connected(AGENT);
-    assert_eq!(fs::read(&key).unwrap(), good);
+    assert_eq!(fs::read(&key).unwrap(), original);
     let _ = cluster.ctl(["doctor"]).ok();
     let _ = list(cluster).ok();
     fs::remove_file(&files(&store.join("packs"))[0]).unwrap();
@@ -125,23 +129,24 @@ fn a_copy_that_ended_early_says_what_it_lacks() {
         .into_iter()
         .flat_map(|area| files(&store.join(area)));
     for path in new.filter(|path| !before.contains(path)) {
-        let whole = fs::read(&path).unwrap();
-        fs::write(&path, &whole[..whole.len() / 3]).unwrap();
-        let cut = list(cluster).expect_code(4);
+        let original = fs::read(&path).unwrap();
+        fs::write(&path, &original[..original.len() / 3]).unwrap();
+        let truncated = list(cluster).expect_code(4);
         fs::remove_file(&path).unwrap();
-        for told in [cut, list(cluster).expect_code(4)] {
+        for output in [truncated, list(cluster).expect_code(4)] {
             assert!(
-                told.stderr.contains("copy the store again") && !told.stderr.contains("forged"),
+                output.stderr.contains("copy the store again") && !output.stderr.contains("forged"),
                 "{}",
-                told.stderr
+                output.stderr
             );
             assert!(
-                told.text()
+                output
+                    .text()
                     .lines()
                     .any(|row| row.contains(&first) && !row.contains("incomplete"))
             );
         }
-        fs::write(&path, whole).unwrap();
+        fs::write(&path, original).unwrap();
     }
     let _ = list(cluster).ok();
     fs::remove_dir_all(store.join("catalog")).unwrap();
@@ -169,17 +174,21 @@ fn a_new_controller_takes_the_old_store_over() {
     let _ = cluster.ctl(["snapshot", "delete", &deleted]).ok();
     let _ = cluster.ctl(["doctor"]).ok();
     let old_kit = found_anew(cluster);
-    // Nothing that one may try first does harm.
+    // Commands that an operator might try before the takeover do no harm.
     let _ = cluster.ctl(["gc", "--discard-unknown"]).ok();
-    for first in [&["status"][..], &["verify"], &["token", "create", AGENT]] {
-        let told = cluster.ctl(first);
+    for args in [&["status"][..], &["verify"], &["token", "create", AGENT]] {
+        let output = cluster.ctl(args);
         assert!(
-            (told.text() + &told.stderr).contains("holdfastctl takeover"),
-            "{told:?}"
+            (output.text() + &output.stderr).contains("holdfastctl takeover"),
+            "{output:?}"
         );
     }
-    let wrong = with_kit(cluster, &cluster.kit(), &["takeover"]).expect_code(4);
-    assert!(wrong.stderr.contains("not for this kit"), "{}", wrong.stderr);
+    let wrong_kit = with_kit(cluster, &cluster.kit(), &["takeover"]).expect_code(4);
+    assert!(
+        wrong_kit.stderr.contains("not for this kit"),
+        "{}",
+        wrong_kit.stderr
+    );
     for _ in 0..2 {
         assert_eq!(
             with_kit(cluster, &old_kit, &["takeover", "-o", "json"])
@@ -217,7 +226,7 @@ fn a_new_controller_takes_the_old_store_over() {
     let _ = list(&scenario.cluster).ok();
     scenario.assert_all_restore();
 
-    // Once more, and no copy of any catalog is left.
+    // Take over again, this time without any catalog backup.
     scenario.cluster.kill_controller();
     fs::remove_dir_all(scenario.cluster.store_dir().join("catalog")).unwrap();
     let old_kit = found_anew(&mut scenario.cluster);
@@ -237,35 +246,35 @@ fn a_new_controller_takes_the_old_store_over() {
 
 #[test]
 fn archived_wal_is_taken_over_and_archiving_goes_on() {
-    let mut world = Archiving::start("");
-    world.server.execute("CREATE TABLE t (n int)");
-    let _ = world.cluster.backup(archiving::SOURCE).ok();
-    world.server.execute("INSERT INTO t VALUES (1)");
-    world.archive_all();
-    let kept = world.kept();
-    let old_kit = found_anew(&mut world.cluster);
-    let _ = with_kit(&world.cluster, &old_kit, &["takeover"]).ok();
-    assert_eq!(world.kept(), kept);
-    join_again(&mut world.cluster, archiving::AGENT, world.server.data());
-    // A file that is handed in again is known as the same.
-    let again = world
+    let mut fixture = Archiving::start("");
+    fixture.server.execute("CREATE TABLE t (n int)");
+    let _ = fixture.cluster.backup(archiving::SOURCE).ok();
+    fixture.server.execute("INSERT INTO t VALUES (1)");
+    fixture.archive_all();
+    let archived = fixture.kept();
+    let old_kit = found_anew(&mut fixture.cluster);
+    let _ = with_kit(&fixture.cluster, &old_kit, &["takeover"]).ok();
+    assert_eq!(fixture.kept(), archived);
+    join_again(&mut fixture.cluster, archiving::AGENT, fixture.server.data());
+    // A WAL file that is pushed again is recognised as a duplicate.
+    let duplicate = fixture
         .server
         .data()
         .join("pg_wal")
-        .join(kept.iter().max().unwrap());
-    let _ = world.agent(&["wal", "push", again.to_str().unwrap()]).ok();
-    world.server.execute("INSERT INTO t VALUES (2)");
-    world.archive_all();
-    let _ = world.cluster.ctl(["gc"]).ok();
-    let to = world.path("restored");
-    let _ = world.cluster.restore(archiving::SOURCE, &to).ok();
-    let mut server = Server::at(&to, &world.path("restored.socket"));
+        .join(archived.iter().max().unwrap());
+    let _ = fixture.agent(&["wal", "push", duplicate.to_str().unwrap()]).ok();
+    fixture.server.execute("INSERT INTO t VALUES (2)");
+    fixture.archive_all();
+    let _ = fixture.cluster.ctl(["gc"]).ok();
+    let to = fixture.path("restored");
+    let _ = fixture.cluster.restore(archiving::SOURCE, &to).ok();
+    let mut server = Server::at(&to, &fixture.path("restored.socket"));
     server.start();
     holdfast_integration::wait::until("the end of recovery", || {
         (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
     });
     assert_eq!(server.number("SELECT count(*) FROM t"), 2);
-    let _ = world.cluster.ctl(["verify", "--read-data"]).ok();
+    let _ = fixture.cluster.ctl(["verify", "--read-data"]).ok();
 }
 
 #[test]
@@ -279,7 +288,7 @@ fn a_controller_that_lost_its_state_gets_it_back_with_the_same_kit() {
     fs::remove_dir_all(cluster.data_dir()).unwrap();
     cluster.start_controller(None);
     cluster.wait_ready();
-    // The empty catalog has a newer copy by then.
+    // By the time of the takeover, the newest catalog backup is one of the empty catalog.
     let _ = cluster.ctl(["token", "create", "other"]).ok();
     let _ = cluster.ctl(["doctor"]).expect_code(4);
     let _ = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();

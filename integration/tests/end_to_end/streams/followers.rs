@@ -1,4 +1,5 @@
-//! What all followers share: bounded memory, few objects, sealing, and cleaning up.
+//! Tests the behaviour that the WAL, Redis and log stream followers share: bounded memory, few stored objects, sealing
+//! of the stream tail, and cleanup.
 
 use crate::{
     jobs::memory_bound::{agent_limit, peak},
@@ -73,21 +74,21 @@ fn wait_for_redis(cluster: &Cluster) {
 #[test]
 fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
     let mut rng = Rng::new(seed::of_run("three_streams"));
-    let mut world = Archiving::start("");
-    let redis = Server::start(&world.cluster.dir().join("redis"), "--repl-backlog-size 64mb");
-    let (dir, port) = (world.cluster.dir().join("log"), free_port());
+    let mut fixture = Archiving::start("");
+    let redis = Server::start(&fixture.cluster.dir().join("redis"), "--repl-backlog-size 64mb");
+    let (dir, port) = (fixture.cluster.dir().join("log"), free_port());
     fs::create_dir(&dir).unwrap();
     let path = dir.join("app.log");
     let mut log = File::create(&path).unwrap();
-    world.reconfigure(|text| {
+    fixture.reconfigure(|text| {
         let telemetry = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{port}\"\n");
         let text = text.replace("[telemetry]\n", &telemetry);
         let text = text.replace("allow = [", &format!("allow = [{dir:?}, "));
         format!("{text}\n[redis.cache]\nurl = '{}'\n", redis.url)
     });
-    world.set_streaming("async", "");
-    world.cluster.apply_redis("db1/cache", "continuous: true");
-    world.cluster.apply(&format!(
+    fixture.set_streaming("async", "");
+    fixture.cluster.apply_redis("db1/cache", "continuous: true");
+    fixture.cluster.apply(&format!(
         "kind: Source\nname: db1/logs\nlogs: {{files: [{path:?}]}}\n"
     ));
     redis.run("SET first 1");
@@ -95,24 +96,24 @@ fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
         let is_up = |source: &&str| metric(port, "up", source) == Some(1);
         ["main", "cache", "logs"].iter().all(is_up).then_some(())
     });
-    world.server.execute("CREATE TABLE t (words text)");
-    world.wait_streamed();
-    wait_for_redis(&world.cluster);
+    fixture.server.execute("CREATE TABLE t (words text)");
+    fixture.wait_streamed();
+    wait_for_redis(&fixture.cluster);
     let failures = || ["cache", "logs"].map(|source| metric(port, "failures_total", source).unwrap());
-    let (before, failures_before, began) = (objects(&world.cluster), failures(), Instant::now());
+    let (before, failures_before, began) = (objects(&fixture.cluster), failures(), Instant::now());
 
     let mut lines = String::new();
     for round in 0..12 {
-        world.server.execute("INSERT INTO t VALUES ('small')");
+        fixture.server.execute("INSERT INTO t VALUES ('small')");
         redis.run("INCR small");
         writeln!(lines, "small {round}").unwrap();
         writeln!(log, "small {round}").unwrap();
         wait::pause_for(Duration::from_millis(250));
     }
-    let small = objects(&world.cluster) - before;
+    let small = objects(&fixture.cluster) - before;
 
     // Without a controller, each writer fills its buffer and then waits.
-    world.cluster.kill_controller();
+    fixture.cluster.kill_controller();
     let written = lines.len();
     while lines.len() < written + VOLUME {
         (0..8).for_each(|_| write!(lines, "{:016x}", rng.bits()).unwrap());
@@ -128,7 +129,7 @@ fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
             .query::<()>(&mut connection)
             .unwrap();
     }
-    world.server.execute(
+    fixture.server.execute(
         "INSERT INTO t SELECT (SELECT string_agg(md5(i || '.' || j), '') FROM generate_series(1, 40) j) \
          FROM generate_series(1, 25000) i",
     );
@@ -136,19 +137,19 @@ fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
         let is_full = |source: &&str| metric(port, "lag_bytes", source) >= Some(10 * MIB);
         ["cache", "logs"].iter().all(is_full).then_some(())
     });
-    world.cluster.start_controller(None);
-    world.cluster.wait_ready();
-    world.wait_streamed();
-    wait_for_redis(&world.cluster);
+    fixture.cluster.start_controller(None);
+    fixture.cluster.wait_ready();
+    fixture.wait_streamed();
+    wait_for_redis(&fixture.cluster);
     wait::until("every line to be stored once", || {
-        (world.cluster.ctl(["logs", "db1/logs"]).text() == lines).then_some(())
+        (fixture.cluster.ctl(["logs", "db1/logs"]).text() == lines).then_some(())
     });
     assert_eq!(failures(), failures_before, "the outage restarted a follower");
 
-    let agent = world.cluster.agent_process(AGENT);
+    let agent = fixture.cluster.agent_process(AGENT);
     let (memory, limit) = (peak(agent), agent_limit(agent));
-    let stored = objects(&world.cluster) - before;
-    let segments = world.kept().iter().filter(|name| name.len() == 24).count();
+    let stored = objects(&fixture.cluster) - before;
+    let segments = fixture.kept().iter().filter(|name| name.len() == 24).count();
     let by_time = 3 * (1 + usize::try_from(began.elapsed().as_secs()).unwrap() / PAGE_SECONDS);
     let by_volume = segments + 2 * (VOLUME / PAGE_BYTES + 1);
     println!(
@@ -164,21 +165,21 @@ fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
     lines.push_str("last\n");
     writeln!(log, "last").unwrap();
     wait::until("the last line to be stored", || {
-        (world.cluster.ctl(["logs", "db1/logs"]).text() == lines).then_some(())
+        (fixture.cluster.ctl(["logs", "db1/logs"]).text() == lines).then_some(())
     });
     assert!(agent.terminate().success());
     let is_sealed = !agent
         .lines()
         .iter()
         .any(|line| line.contains("cannot finish writing the stream"));
-    world.cluster.stop_controller();
-    let (store, kit) = (world.cluster.store_dir(), world.cluster.kit());
-    // A starved machine can exceed the time that a stopping agent allows for a page.
+    fixture.cluster.stop_controller();
+    let (store, kit) = (fixture.cluster.store_dir(), fixture.cluster.kit());
+    // An overloaded machine can exceed the time that a stopping agent allows for storing a page.
     if is_sealed {
         fs::remove_dir_all(store.join("tails")).unwrap();
     }
     let from_store = ["--from", store.to_str().unwrap(), "--kit", kit.to_str().unwrap()];
-    let read = world
+    let read = fixture
         .cluster
         .ctl(["logs", "db1/logs"].into_iter().chain(from_store));
     println!("sealed at the stop: {is_sealed}");
@@ -187,18 +188,18 @@ fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
 
 #[test]
 fn a_restarted_agent_seals_an_abandoned_tail_and_drops_an_unneeded_slot() {
-    let mut world = Archiving::start_streaming(Cluster::start(), "async", "");
-    world.server.execute("CREATE TABLE t AS SELECT 1 AS i");
-    world.wait_streamed();
-    world.cluster.kill_agent(AGENT);
-    world.server.stop();
-    let roots = world.cluster.store_dir().join("roots");
+    let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "");
+    fixture.server.execute("CREATE TABLE t AS SELECT 1 AS i");
+    fixture.wait_streamed();
+    fixture.cluster.kill_agent(AGENT);
+    fixture.server.stop();
+    let roots = fixture.cluster.store_dir().join("roots");
     let before = count_files(&roots);
 
-    let mut command = world.cluster.command(&world.cluster.binaries().agent());
+    let mut command = fixture.cluster.command(&fixture.cluster.binaries().agent());
     command
         .args(["run", "--config"])
-        .arg(&world.cluster.agent(AGENT).config);
+        .arg(&fixture.cluster.agent(AGENT).config);
     command.env("HOLDFAST_TEST_PAGE_INTERVAL_MS", "300");
     let agent = Process::start(AGENT, command, None);
     wait::until("the tail to be sealed without the server", || {
@@ -206,15 +207,15 @@ fn a_restarted_agent_seals_an_abandoned_tail_and_drops_an_unneeded_slot() {
     });
     agent.kill();
 
-    world.server.start();
-    let slots = |world: &Archiving| world.server.number("SELECT count(*) FROM pg_replication_slots");
-    assert_eq!(slots(&world), 1);
-    world.cluster.apply(&format!(
+    fixture.server.start();
+    let slots = |fixture: &Archiving| fixture.server.number("SELECT count(*) FROM pg_replication_slots");
+    assert_eq!(slots(&fixture), 1);
+    fixture.cluster.apply(&format!(
         "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\n"
     ));
-    world.cluster.start_agent(AGENT, None);
-    let dir = world.cluster.agent(AGENT).state_dir.join("followers/main");
+    fixture.cluster.start_agent(AGENT, None);
+    let dir = fixture.cluster.agent(AGENT).state_dir.join("followers/main");
     wait::until("the slot and the follower's files to be removed", || {
-        (slots(&world) == 0 && !dir.exists()).then_some(())
+        (slots(&fixture) == 0 && !dir.exists()).then_some(())
     });
 }

@@ -1,5 +1,5 @@
-//! Streams expire as their policy says, in every store, and `status` claims no more than they cover. The programs' clock
-//! follows a file.
+//! Tests that streams expire according to their policy in every store, and that `status` claims no more coverage than
+//! they have. The programs read their clock offset from a file.
 
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{
@@ -19,7 +19,7 @@ const DAY: u64 = 24 * HOUR;
 struct World {
     cluster: Cluster,
     source: &'static str,
-    /// Seconds by which the programs' clock is ahead.
+    /// Number of seconds by which the programs' clock is ahead.
     ahead: u64,
 }
 
@@ -55,7 +55,7 @@ impl World {
         self.json(&format!("describe journal {}", self.source))
     }
 
-    /// Waits for the source's state, and returns its reason.
+    /// Waits until the source's protection state is `state`, and returns the reason.
     fn wait_for(&self, state: &str) -> Value {
         wait::until(&format!("the source to be {state}"), || {
             let protection = self.json("status")["protection"][0].clone();
@@ -73,21 +73,22 @@ impl World {
         });
     }
 
-    /// Retention examines a journal every six hours, and needs snapshots and pages to be forgotten by `gc`.
-    fn collect_until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) {
+    /// Runs `gc` and advances the clock until `is_done` holds. Retention examines a journal only every six hours, and
+    /// `gc` must first remove the deleted snapshots and pages.
+    fn collect_until(&mut self, description: &str, is_done: impl Fn(&Self) -> bool) {
         for _ in 0..12 {
-            // It is refused while the daily collection starts.
+            // `gc` is refused while the daily garbage collection is starting.
             let _ = ctl(&self.cluster, "gc");
             self.pass(6 * HOUR);
             if wait::poll(std::time::Duration::from_secs(5), || is_done(self).then_some(())).is_some() {
                 return;
             }
         }
-        panic!("timed out waiting for {what}: {}", self.json("get tasks"));
+        panic!("timed out waiting for {description}: {}", self.json("get tasks"));
     }
 }
 
-/// The root objects in a store, relative to it.
+/// The paths of a store's root objects, relative to the store.
 fn roots(store: &Path) -> Vec<PathBuf> {
     let dir = store.join("roots");
     let vaults = if dir.exists() { entries(&dir) } else { Vec::new() };
@@ -99,25 +100,28 @@ fn roots(store: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
-    let mut world = World::start("web1/logs");
-    let (dir, copy) = (world.cluster.dir().join("logs"), world.cluster.dir().join("copy"));
-    let (log, store) = (dir.join("app.log"), world.cluster.store_dir());
+    let mut fixture = World::start("web1/logs");
+    let (dir, copy) = (
+        fixture.cluster.dir().join("logs"),
+        fixture.cluster.dir().join("copy"),
+    );
+    let (log, store) = (dir.join("app.log"), fixture.cluster.store_dir());
     fs::create_dir(&dir).unwrap();
     fs::create_dir(&copy).unwrap();
     let mut file = fs::File::create(&log).unwrap();
-    world.cluster.add_agent("web1", &[&dir]);
-    world.cluster.apply(&format!(
+    fixture.cluster.add_agent("web1", &[&dir]);
+    fixture.cluster.apply(&format!(
         "kind: Store\nname: copy\nsite: standby\nlocation: {copy:?}\n---\n\
          kind: Policy\nname: short\nschedule: '@every 1h'\nsites: [standby]\nkeep: {{last: 1, recovery: 2d}}\n---\n\
          kind: Source\nname: web1/logs\nlogs: {{files: [{log:?}]}}\npolicy: short\n"
     ));
-    world.record(|| writeln!(file, "first").unwrap());
-    world.wait_for("protected");
-    assert_reports(world.cluster.backup("web1/logs"), 2, "needs no backup");
-    assert_reports(ctl(&world.cluster, "status"), 0, "web1/logs: streaming");
-    assert_reports(ctl(&world.cluster, "cluster upgrade"), 0, "already at level 3");
+    fixture.record(|| writeln!(file, "first").unwrap());
+    fixture.wait_for("protected");
+    assert_reports(fixture.cluster.backup("web1/logs"), 2, "needs no backup");
+    assert_reports(ctl(&fixture.cluster, "status"), 0, "web1/logs: streaming");
+    assert_reports(ctl(&fixture.cluster, "cluster upgrade"), 0, "already at level 3");
     let first = wait::until("a copy of a page", || roots(&copy).pop());
-    let page = Console::start(&world.cluster)
+    let page = Console::start(&fixture.cluster)
         .get("/source?source=web1/logs")
         .expect(200);
     assert!(
@@ -127,112 +131,117 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
             .contains("Back up now")
     );
 
-    world.pass(5 * DAY);
-    world.record(|| writeln!(file, "second").unwrap());
-    assert_eq!(world.journal()["expired_until"], Value::Null);
-    world.pass(5 * DAY);
-    world.record(|| writeln!(file, "third").unwrap());
-    world.collect_until("the first page to go", |_| !store.join(&first).exists());
-    wait::until("its copy to go", || (!copy.join(&first).exists()).then_some(()));
-    let journal = world.journal();
+    fixture.pass(5 * DAY);
+    fixture.record(|| writeln!(file, "second").unwrap());
+    assert_eq!(fixture.journal()["expired_until"], Value::Null);
+    fixture.pass(5 * DAY);
+    fixture.record(|| writeln!(file, "third").unwrap());
+    fixture.collect_until("the first page to be deleted", |_| !store.join(&first).exists());
+    wait::until("its copy to be deleted", || {
+        (!copy.join(&first).exists()).then_some(())
+    });
+    let journal = fixture.journal();
     assert_eq!(
         journal["periods"][0]["from"], journal["expired_until"],
         "{journal}"
     );
-    let read = ctl(&world.cluster, "logs web1/logs").ok().text();
+    let read = ctl(&fixture.cluster, "logs web1/logs").ok().text();
     assert!(read.contains("second") && read.contains("third"), "{read}");
-    assert!(world.json("get jobs")["items"].as_array().unwrap().is_empty());
+    assert!(fixture.json("get jobs")["items"].as_array().unwrap().is_empty());
 
-    world.wait_for("protected");
-    world.cluster.kill_agent("web1");
+    fixture.wait_for("protected");
+    fixture.cluster.kill_agent("web1");
     assert!(
-        world
+        fixture
             .wait_for("at-risk")
             .as_str()
             .unwrap()
             .contains("not being recorded")
     );
-    let _ = ctl(&world.cluster, "status --check").expect_code(4);
+    let _ = ctl(&fixture.cluster, "status --check").expect_code(4);
 
     assert_reports(
-        ctl(&world.cluster, "delete source web1/logs"),
+        ctl(&fixture.cluster, "delete source web1/logs"),
         0,
         "apply the source again",
     );
-    world.wait_for("retired");
+    fixture.wait_for("retired");
     assert!(
-        ctl(&world.cluster, "logs web1/logs")
+        ctl(&fixture.cluster, "logs web1/logs")
             .ok()
             .text()
             .contains("third")
     );
-    world.pass(7 * DAY);
-    world.collect_until("the source to go", |world| world.json("status")["sources"] == 0);
+    fixture.pass(7 * DAY);
+    fixture.collect_until("the source to be deleted", |fixture| {
+        fixture.json("status")["sources"] == 0
+    });
     assert_eq!(roots(&store), Vec::<PathBuf>::new());
 }
 
 #[test]
 fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
-    let mut world = World::start("cache1/main");
-    let server = Server::start(&world.cluster.dir().join("redis"), "");
-    world
+    let mut fixture = World::start("cache1/main");
+    let server = Server::start(&fixture.cluster.dir().join("redis"), "");
+    fixture
         .cluster
         .add_redis_agent(&format!("[redis.main]\nurl = '{}'", server.url));
-    world.cluster.apply(
+    fixture.cluster.apply(
         "kind: Policy\nname: short\nkeep: {last: 1, at_least: 1, recovery: 1d, manual: true}\n---\n\
          kind: Source\nname: cache1/main\nredis: {continuous: true}\npolicy: short\n",
     );
-    let snapshots = |world: &World| {
-        world.json("get snapshots cache1/main")["items"]
+    let snapshots = |fixture: &World| {
+        fixture.json("get snapshots cache1/main")["items"]
             .as_array()
             .unwrap()
             .clone()
     };
-    // Nothing schedules this backup.
-    world.wait_for("manual");
-    world.record(|| server.run("INCR counter"));
-    let first = snapshots(&world).pop().unwrap();
+    // No schedule triggers the base backup.
+    fixture.wait_for("manual");
+    fixture.record(|| server.run("INCR counter"));
+    let first = snapshots(&fixture).pop().unwrap();
     assert_eq!(
-        world.json("get journal cache1/main")["items"][0]["from"],
+        fixture.json("get journal cache1/main")["items"][0]["from"],
         first["finished_at"]
     );
-    let page = Console::start(&world.cluster)
+    let page = Console::start(&fixture.cluster)
         .get("/source?source=cache1/main")
         .expect(200);
     let _ = page.shows(&["Periods and gaps", "--at TIME"]);
 
     for _ in 0..2 {
-        world.pass(3 * DAY);
-        world.record(|| server.run("INCR counter"));
-        let _ = world.cluster.backup("cache1/main").ok();
+        fixture.pass(3 * DAY);
+        fixture.record(|| server.run("INCR counter"));
+        let _ = fixture.cluster.backup("cache1/main").ok();
     }
     let base = wait::until("the first snapshot to expire", || {
-        snapshots(&world)
+        snapshots(&fixture)
             .pop()
             .filter(|oldest| oldest["id"] != first["id"])
     });
-    // It can still be undeleted, so its stream stays, although that has now left the window and the grace period.
-    world.pass(3 * DAY);
-    world.record(|| server.run("INCR counter"));
-    assert_eq!(world.journal()["expired_until"], Value::Null);
-    world.pass(7 * DAY);
-    world.record(|| server.run("INCR counter"));
-    world.collect_until("its stream to expire", |world| {
-        !world.journal()["expired_until"].is_null()
+    // The snapshot can still be undeleted, so its stream is retained, although it is now outside the recovery window
+    // and the grace period.
+    fixture.pass(3 * DAY);
+    fixture.record(|| server.run("INCR counter"));
+    assert_eq!(fixture.journal()["expired_until"], Value::Null);
+    fixture.pass(7 * DAY);
+    fixture.record(|| server.run("INCR counter"));
+    fixture.collect_until("its stream to expire", |fixture| {
+        !fixture.journal()["expired_until"].is_null()
     });
-    assert!(snapshots(&world).len() >= 2);
-    let periods = world.journal()["periods"].clone();
+    assert!(snapshots(&fixture).len() >= 2);
+    let periods = fixture.journal()["periods"].clone();
     assert_eq!(periods[0]["from"], base["finished_at"], "{periods}");
     let (time, to) = (
         periods[0]["to"].as_str().unwrap(),
-        world.cluster.dir().join("restored"),
+        fixture.cluster.dir().join("restored"),
     );
     let restore = format!("restore cache1/main --at {time} --to {}", to.display());
     // The period can end with a command, whose time becomes recoverable with the next heartbeat.
     wait::until("a later heartbeat", || {
-        (ctl(&world.cluster, &format!("{restore} --dry-run")).code == 0).then_some(())
+        (ctl(&fixture.cluster, &format!("{restore} --dry-run")).code == 0).then_some(())
     });
-    let _ = ctl(&world.cluster, &restore).ok();
+    let _ = ctl(&fixture.cluster, &restore).ok();
 }
 
 #[test]
@@ -247,22 +256,22 @@ fn streamed_wal_is_reported_as_recoverable_before_its_segment_is_finished() {
         mut server,
         base: _base,
     } = Archiving::start_streaming(cluster, "async", "");
-    let world = World {
+    let fixture = World {
         cluster,
         source,
         ahead,
     };
-    let _ = world.cluster.backup(source).ok();
+    let _ = fixture.cluster.backup(source).ok();
     let _ = server.query("CREATE TABLE orders AS SELECT 1 AS id");
-    let now = world.json("status")["now"].clone();
+    let now = fixture.json("status")["now"].clone();
     wait::until("the commit to be recoverable", || {
-        let stream = world.json("status")["streams"][0].clone();
+        let stream = fixture.json("status")["streams"][0].clone();
         (stream["state"] == "streaming" && stream["recoverable_until"].as_str() > now.as_str()).then_some(())
     });
-    assert_eq!(world.journal()["stream"]["kind"], "postgres");
-    let files = ctl(&world.cluster, "get journal db1/main -o name").ok().text();
+    assert_eq!(fixture.journal()["stream"]["kind"], "postgres");
+    let files = ctl(&fixture.cluster, "get journal db1/main -o name").ok().text();
     assert!(files.lines().all(|name| name.starts_with('0')), "{files}");
-    let page = Console::start(&world.cluster)
+    let page = Console::start(&fixture.cluster)
         .get("/source?source=db1/main")
         .expect(200);
     assert!(
@@ -272,7 +281,7 @@ fn streamed_wal_is_reported_as_recoverable_before_its_segment_is_finished() {
     );
     server.kill();
     wait::until("the stream to fail", || {
-        let status = world.json("status");
+        let status = fixture.json("status");
         (status["streams"][0]["state"] == "failed" && status["protection"][0]["state"] == "at-risk")
             .then_some(())
     });

@@ -1,4 +1,4 @@
-//! The stream tail on a single controller: durability, fencing, trimming, damage and deletion.
+//! Tests the stream tail on a single controller: durability, fencing, trimming, damage and deletion.
 
 pub(crate) mod client;
 
@@ -12,7 +12,7 @@ use holdfast_repo::tail::TailFile;
 use std::{collections::BTreeSet, fs};
 use tonic::Code;
 
-/// Without FUSE, the controller is only killed.
+/// If FUSE is unavailable, the controller is killed without simulating a power cut.
 #[test]
 fn acknowledged_frames_survive_a_power_cut() {
     let dir = tempfile::tempdir().unwrap();
@@ -58,7 +58,7 @@ fn acknowledged_frames_survive_a_power_cut() {
 #[test]
 fn only_the_current_writer_appends_and_a_reset_keeps_the_old_tail() {
     let mut cluster = Cluster::start();
-    let (client, stranger) = (
+    let (client, other_agent) = (
         Client::with_source(&mut cluster),
         Client::of_agent(&mut cluster, "web1"),
     );
@@ -79,12 +79,12 @@ fn only_the_current_writer_appends_and_a_reset_keeps_the_old_tail() {
     );
     client.assert_has(address, 0..20);
     assert_eq!(
-        stranger.try_read(address, None).unwrap_err().code(),
+        other_agent.try_read(address, None).unwrap_err().code(),
         Code::NotFound
     );
-    assert!(stranger.open(address, false).is_err());
+    assert!(other_agent.open(address, false).is_err());
 
-    // A secondary store receives only pages.
+    // A secondary store receives only pages, so synchronous appends cannot wait for it.
     let copy = cluster.dir().join("copy");
     fs::create_dir(&copy).unwrap();
     let mut third = client.open(address, true).unwrap();
@@ -157,19 +157,19 @@ fn a_damaged_tail_is_reported_and_a_deleted_source_leaves_none() {
 
 #[test]
 fn a_finished_segment_and_a_range_entry_trim_the_tail() {
-    let world = Archiving::start_streaming(Cluster::start(), "async", "");
-    let (server, store) = (&world.server, world.cluster.store_dir());
+    let fixture = Archiving::start_streaming(Cluster::start(), "async", "");
+    let (server, store) = (&fixture.server, fixture.cluster.store_dir());
     let has_bytes_before = |end: u64| {
         let file = TailFile::decode(&fs::read(tail_files(&store).remove(0)).unwrap()).unwrap();
         file.frames
             .iter()
             .any(|frame| !frame.range.is_empty() && frame.range.start < end)
     };
-    // Repeated if the write happens to finish a segment.
+    // Retry if the write happens to finish a segment.
     let write = || {
         wait::until("WAL in the tail", || {
             server.execute("CREATE TABLE t (); DROP TABLE t");
-            world.wait_streamed();
+            fixture.wait_streamed();
             let end = server.number("SELECT (pg_current_wal_flush_lsn() - '0/0')::bigint") as u64;
             has_bytes_before(end).then_some(end)
         })
@@ -188,14 +188,14 @@ fn a_finished_segment_and_a_range_entry_trim_the_tail() {
     let mut name = pack.file_name().unwrap().to_str().unwrap().to_owned();
     name.replace_range(8..16, "01234567");
     fs::copy(&pack, pack.with_file_name(&name)).unwrap();
-    let found = world.cluster.ctl(["verify", "-o", "json"]).text();
+    let found = fixture.cluster.ctl(["verify", "-o", "json"]).text();
     assert!(
         found.contains(&name) && found.contains("not in the catalog"),
         "{found}"
     );
 
     write();
-    let _ = world.cluster.agent_process("db1").terminate();
+    let _ = fixture.cluster.agent_process("db1").terminate();
     wait::until("the last page to trim the tail", || {
         (!has_bytes_before(u64::MAX)).then_some(())
     });

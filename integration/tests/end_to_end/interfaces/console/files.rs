@@ -59,6 +59,7 @@ pub(super) fn links(page: &Response, part: &str) -> Vec<String> {
         .collect()
 }
 
+/// The URL of a console page for `path` in the source.
 pub(super) fn files_at(page: &str, path: &Path) -> String {
     format!(
         "{page}?source={SOURCE}&path={}",
@@ -96,7 +97,7 @@ pub(super) fn files_below(dir: &Path) -> BTreeSet<PathBuf> {
 #[test]
 fn files_are_browsed_found_and_downloaded_and_corruption_aborts_a_download() {
     let (cluster, root) = site();
-    // More entries than one node holds.
+    // More entries than one tree node holds.
     let count = seed::count(1100, 100_000);
     fs::create_dir(root.join("many")).unwrap();
     for number in 0..count {

@@ -28,7 +28,7 @@ fn requests_need_the_session_a_loopback_host_and_a_form_of_the_console() {
     assert!(console.process.terminate().success());
 }
 
-/// A refusal must not help its recipient.
+/// Asserts that the request was refused, and that the response reveals no secret.
 #[track_caller]
 fn assert_refused(console: &Console, response: Response) {
     let response = response.expect(403);

@@ -11,7 +11,7 @@ use holdfast_integration::{
 };
 use std::fs;
 
-/// Its name would be markup if it were not escaped.
+/// The name of a missing root. It would be markup if it were not escaped.
 const MISSING: &str = "<i>missing";
 
 #[test]
@@ -53,7 +53,7 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
     let _ = page(&console, "/").shows(&["web1/good"]);
 }
 
-/// Requests a page, and checks what applies to all pages.
+/// Requests a page, and checks the rules that apply to all pages.
 #[track_caller]
 pub(super) fn page(console: &Console, path: &str) -> Response {
     let response = console.get(path).expect(200);

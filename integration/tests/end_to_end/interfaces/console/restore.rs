@@ -194,7 +194,7 @@ fn other_kinds_are_restored_as_files(cluster: &Cluster, console: &Console) {
     assert_eq!(contents.filter(|content| content == b"dumped\n").count(), 1);
 }
 
-/// The suspended controller keeps each restore running.
+/// Suspending the controller keeps each restore running until the test interrupts it.
 fn a_local_restore_stops_on_request_and_with_the_console(cluster: &Cluster) {
     let console = Console::start(cluster);
     let [first, second] = ["first", "second"].map(|name| {

@@ -43,7 +43,7 @@ fn large_pages() {
     assert!(finished.is_some(), "not every source was backed up");
     println!("setup: {:.0?}", setup.elapsed());
 
-    let measure = |what: String, path: &str, expected: &str| {
+    let measure = |label: String, path: &str, expected: &str| {
         let times = [(); ROUNDS].map(|()| {
             let start = Instant::now();
             let response = console.get(path);
@@ -51,7 +51,7 @@ fn large_pages() {
             let _ = response.expect(200).shows(&[expected]);
             time
         });
-        println!("{what}: {times:.0?}");
+        println!("{label}: {times:.0?}");
     };
     measure(format!("overview of {sources} sources"), "/", "1 snapshot Manual");
     // Every source has a verdict.

@@ -1,4 +1,4 @@
-//! Converts each program's `--help` into its command reference.
+//! Generates each program's command reference from its `--help`, and checks that the pages are current.
 
 use super::assert_current;
 use holdfast_integration::harness::{Binaries, Output};
@@ -45,7 +45,7 @@ fn help_wraps_to_the_terminal_up_to_100_columns() {
     }
 }
 
-/// `words` starts with the program's name.
+/// Returns the `--help` text of a command. `words` starts with the program's name.
 fn help(program: &Path, words: &[&str], columns: usize) -> String {
     let mut command = Command::new(program);
     command
@@ -100,7 +100,7 @@ fn document(program: &Path, words: &[&str], text: &mut String) {
     }
 }
 
-/// Headings with their indented lines.
+/// Splits a help text into headings, each with its indented lines.
 fn sections(help: &str) -> Vec<(&str, Vec<&str>)> {
     let mut sections: Vec<(&str, Vec<&str>)> = Vec::new();
     for line in help.lines() {
@@ -112,7 +112,7 @@ fn sections(help: &str) -> Vec<(&str, Vec<&str>)> {
     sections
 }
 
-/// Names with their descriptions, which start on the same line or on the next one.
+/// Parses a section into names and descriptions. A description starts on the same line or on the next one.
 fn entries<'a>(lines: &[&'a str]) -> Vec<(&'a str, String)> {
     let mut entries: Vec<(&str, String)> = Vec::new();
     for line in lines.iter().filter(|line| !line.trim().is_empty()) {

@@ -30,13 +30,13 @@ fn scheduled_runs_expire_whole() {
         std::fs::create_dir(&dir).unwrap();
         cluster.add_agent(agent, &[&dir]);
     }
-    let ahead = Cell::new(0);
-    let pass = |cluster: &Cluster, seconds: u64| {
-        ahead.set(ahead.get() + seconds);
-        cluster.set_clock_ahead(ahead.get());
+    let clock_offset = Cell::new(0);
+    let advance = |cluster: &Cluster, seconds: u64| {
+        clock_offset.set(clock_offset.get() + seconds);
+        cluster.set_clock_ahead(clock_offset.get());
     };
-    // At eight in the morning, so that no scheduled run falls between two steps.
-    pass(
+    // Start at 08:00, so that no scheduled run falls between two steps.
+    advance(
         &cluster,
         (DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY,
     );
@@ -47,7 +47,7 @@ fn scheduled_runs_expire_whole() {
     cluster.apply(&(write(&cluster, 0) + DOCUMENTS));
     let night = |cluster: &Cluster, number: u64| {
         write(cluster, number);
-        pass(cluster, DAY);
+        advance(cluster, DAY);
         let run = wait::until("the scheduled run", || {
             let newest = runs(cluster).into_iter().next()?;
             (newest["number"] == number && newest["state"] != "running").then_some(newest)
@@ -66,7 +66,7 @@ fn scheduled_runs_expire_whole() {
     for number in 2..=4 {
         night(&cluster, number);
     }
-    // The member's own retention expires the first of these, and nothing that belongs to a run.
+    // The member's own policy expires the first of these manual snapshots, but none that belongs to a run.
     let manual = [(); 2].map(|()| {
         let output = ctl(&cluster, &format!("backup run {OWN} --wait -o name")).ok();
         output.text().trim().to_owned()
@@ -112,14 +112,14 @@ fn scheduled_runs_expire_whole() {
 
     // An offline member is skipped once the run cannot be good, and failed runs displace no good one.
     cluster.kill_agent("web2");
-    pass(&cluster, DAY);
+    advance(&cluster, DAY);
     let sixth = |cluster: &Cluster| runs(cluster).into_iter().find(|run| run["number"] == 6);
     wait::until("the sixth run", || sixth(&cluster));
-    pass(&cluster, 2 * HOUR);
+    advance(&cluster, 2 * HOUR);
     wait::until("the offline member to be skipped", || {
         let is_skipped = sixth(&cluster)?["members"][0]["error"].is_string();
         if !is_skipped {
-            pass(&cluster, 10);
+            advance(&cluster, 10);
         }
         is_skipped.then_some(())
     });

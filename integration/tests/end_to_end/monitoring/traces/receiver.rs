@@ -85,7 +85,8 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// With `tls_dir`, it requires mutual TLS and writes `ca.crt`, `client.crt` and `client.key` there.
+    /// Starts the receiver. With `tls_dir`, it requires mutual TLS and writes `ca.crt`, `client.crt` and `client.key`
+    /// to that directory.
     pub fn start(tls_dir: Option<&Path>) -> Self {
         let (runtime, sink) = (Runtime::new().unwrap(), Sink::default());
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -122,7 +123,7 @@ impl Receiver {
     }
 }
 
-/// Collectors compress what they forward.
+/// Decompresses a request body. Collectors compress the data that they forward.
 fn gunzip(body: &[u8]) -> Bytes {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, body).unwrap();

@@ -1,4 +1,4 @@
-//! Dumps and restores with triggers that always fire, unusual settings, and objects that cannot be restored.
+//! Tests dumps and restores with triggers that always fire, unusual settings, and objects that cannot be restored.
 
 use super::{SOURCE, apply, restore};
 use crate::sources::redis::assert_reports;
@@ -119,7 +119,7 @@ fn assert_databases(cluster: &Cluster, server: &Server) {
     );
     assert_eq!(server.query_in("c", STAMPED), "1|t");
 
-    // The role may not rename `b`. The finished load is retained and accepts connections.
+    // The role may not rename `b`. The fully loaded database is retained and accepts connections.
     assert_reports(
         restore(cluster, &admin, "--database a --as b --no-owner --replace"),
         1,
@@ -150,7 +150,7 @@ fn assert_tables(cluster: &Cluster, server: &Server) {
     assert_eq!(sql("TABLE audit"), "1");
 }
 
-/// A role that is not a superuser loads the privileges separately.
+/// Checks that a role that is not a superuser restores privileges, which it loads separately.
 fn assert_privileges(cluster: &Cluster, server: &Server) {
     server.execute("CREATE DATABASE owned OWNER admin");
     server.query_in(

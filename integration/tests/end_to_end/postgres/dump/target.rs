@@ -1,4 +1,4 @@
-//! Table restores into a database with triggers, a time zone and default privileges of its own.
+//! Tests table restores into a database that has its own triggers, time zone and default privileges.
 
 use super::restore;
 use crate::sources::redis::assert_reports;

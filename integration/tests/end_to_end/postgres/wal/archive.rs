@@ -1,4 +1,5 @@
-//! What a server archives is kept before it says so, comes back byte for byte, and one name never has two contents.
+//! Tests WAL archiving: a file is stored before it is acknowledged, it is fetched byte for byte, and one name never has
+//! two different contents.
 
 use holdfast_integration::{
     harness::{
@@ -13,7 +14,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What the tests here do with a server that archives.
+/// An archiving server, with helpers to push and fetch WAL.
 struct World(Archiving);
 
 impl std::ops::Deref for World {
@@ -31,12 +32,12 @@ impl std::ops::DerefMut for World {
 
 impl World {
     fn start() -> Self {
-        let world = Archiving::start("");
-        world.server.execute("CREATE TABLE rows (i int, text text)");
-        Self(world)
+        let fixture = Archiving::start("");
+        fixture.server.execute("CREATE TABLE rows (i int, text text)");
+        Self(fixture)
     }
 
-    /// Writes, and ends the segment; its name.
+    /// Inserts rows, switches the WAL segment and returns the name of the finished one.
     fn segment(&self, n: i64) -> String {
         self.server.execute(&format!(
             "INSERT INTO rows SELECT i, md5(i::text || '{n}') FROM generate_series(1, 2000) i"
@@ -52,14 +53,14 @@ impl World {
         self.agent(&["wal", "push", &format!("pg_wal/{name}")])
     }
 
-    fn fetch(&self, name: &str, more: &[&str]) -> (Output, PathBuf) {
+    fn fetch(&self, name: &str, extra_args: &[&str]) -> (Output, PathBuf) {
         let dir = self.path("fetched");
         Server::make_dir(&dir);
         let to = dir.join(name);
         let _ = fs::remove_file(&to);
         let path = to.to_str().unwrap();
         let mut args = vec!["wal", "fetch"];
-        args.extend(more);
+        args.extend(extra_args);
         args.extend([name, path]);
         (self.agent(&args), to)
     }
@@ -69,7 +70,7 @@ impl World {
         let _ = output.ok();
         assert!(
             fs::read(to).unwrap() == expected,
-            "{name} came back with another content"
+            "{name} was fetched with different content"
         );
     }
 
@@ -80,136 +81,136 @@ impl World {
 
 #[test]
 fn what_is_archived_is_kept_and_comes_back() {
-    let mut world = World::start();
-    let names: Vec<String> = (0..6).map(|n| world.segment(n)).collect();
+    let mut fixture = World::start();
+    let names: Vec<String> = (0..6).map(|n| fixture.segment(n)).collect();
     for name in &names {
-        world.wait_archived(name);
+        fixture.wait_archived(name);
     }
-    let kept = world.kept();
+    let archived = fixture.kept();
     for name in &names {
-        assert!(kept.contains(name), "{name} of {kept:?}");
-        world.assert_fetched(name, &world.in_pg_wal(name));
+        assert!(archived.contains(name), "{name} of {archived:?}");
+        fixture.assert_fetched(name, &fixture.in_pg_wal(name));
     }
-    let rows = world.cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
+    let rows = fixture.cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
     assert_eq!(rows[0]["journal"]["divergent"], 0);
-    let timelines = world
+    let timelines = fixture
         .cluster
         .ctl(["describe", "journal", SOURCE, "-o", "json"])
         .ok()
         .rows();
     assert_eq!(timelines[0]["missing"], serde_json::json!([]));
     assert_eq!(timelines[0]["last"], names[5].as_str());
-    let system_id = world
+    let system_id = fixture
         .server
         .query("SELECT system_identifier FROM pg_control_system()");
     assert_eq!(rows[0]["journal"]["system_id"], system_id.as_str());
 
-    // What is not there is absent, and only then.
-    let (absent, _) = world.fetch("00000009.history", &[]);
+    // Exit status 1 means that the file is not in the archive.
+    let (absent, _) = fixture.fetch("00000009.history", &[]);
     assert_eq!(absent.code, 1, "{}", absent.stderr);
 
-    // A backup beside it, garbage collection after it, and everything still there.
-    let _ = world.cluster.backup(SOURCE).ok();
-    let _ = world.cluster.ctl(["gc"]).ok();
-    let after = world.segment(7);
-    world.wait_archived(&after);
-    world.assert_fetched(&names[0], &world.in_pg_wal(&names[0]));
-    world.assert_fetched(&after, &world.in_pg_wal(&after));
-    let _ = world.cluster.ctl(["verify", "--read-data"]).ok();
+    // Archived WAL survives a backup followed by garbage collection.
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    let _ = fixture.cluster.ctl(["gc"]).ok();
+    let after = fixture.segment(7);
+    fixture.wait_archived(&after);
+    fixture.assert_fetched(&names[0], &fixture.in_pg_wal(&names[0]));
+    fixture.assert_fetched(&after, &fixture.in_pg_wal(&after));
+    let _ = fixture.cluster.ctl(["verify", "--read-data"]).ok();
 
-    // With no controller there, nothing is called kept or absent.
-    world.cluster.stop_controller();
-    let waiting = world.segment(8);
-    let (away, _) = world.fetch("00000009.history", &["--fetch-timeout", "1"]);
-    assert_eq!(away.code, 126, "{}", away.stderr);
-    let (away, _) = world.fetch("00000009.history", &["--fetch-timeout", "1", "--standby"]);
-    assert_eq!(away.code, 1, "{}", away.stderr);
-    assert_eq!(world.push(&waiting).code, 1);
-    world.cluster.start_controller(None);
-    world.cluster.wait_ready();
-    world.wait_archived(&waiting);
-    world.assert_fetched(&waiting, &world.in_pg_wal(&waiting));
-    world.server.stop();
+    // Without a controller, no file is reported as archived or as absent.
+    fixture.cluster.stop_controller();
+    let waiting = fixture.segment(8);
+    let (offline, _) = fixture.fetch("00000009.history", &["--fetch-timeout", "1"]);
+    assert_eq!(offline.code, 126, "{}", offline.stderr);
+    let (offline, _) = fixture.fetch("00000009.history", &["--fetch-timeout", "1", "--standby"]);
+    assert_eq!(offline.code, 1, "{}", offline.stderr);
+    assert_eq!(fixture.push(&waiting).code, 1);
+    fixture.cluster.start_controller(None);
+    fixture.cluster.wait_ready();
+    fixture.wait_archived(&waiting);
+    fixture.assert_fetched(&waiting, &fixture.in_pg_wal(&waiting));
+    fixture.server.stop();
 }
 
 #[test]
 fn nothing_keeps_the_servers_disk_busy_once_it_is_stopped() {
-    let mut world = World::start();
-    let name = world.segment(1);
-    world.wait_archived(&name);
-    world.server.stop();
-    let handles = format!("/proc/{}/fd", world.cluster.agent_process(AGENT).pid());
+    let mut fixture = World::start();
+    let name = fixture.segment(1);
+    fixture.wait_archived(&name);
+    fixture.server.stop();
+    let handles = format!("/proc/{}/fd", fixture.cluster.agent_process(AGENT).pid());
     let is_open = || {
         let open = fs::read_dir(&handles).unwrap().flatten();
         let mut paths = open.filter_map(|handle| fs::read_link(handle.path()).ok());
-        paths.any(|path| path.starts_with(world.server.data()))
+        paths.any(|path| path.starts_with(fixture.server.data()))
     };
-    wait::until("the agent to leave the server's directory alone", || {
+    wait::until("the agent to close its files in the data directory", || {
         (!is_open()).then_some(())
     });
 }
 
 #[test]
 fn one_name_has_one_content() {
-    let mut world = World::start();
-    let name = world.segment(1);
-    world.wait_archived(&name);
-    let original = world.in_pg_wal(&name);
-    world.server.stop();
-    assert_eq!(world.push(&name).ok().code, 0);
+    let mut fixture = World::start();
+    let name = fixture.segment(1);
+    fixture.wait_archived(&name);
+    let original = fixture.in_pg_wal(&name);
+    fixture.server.stop();
+    assert_eq!(fixture.push(&name).ok().code, 0);
 
     let file = File::options()
         .write(true)
-        .open(world.server.data().join("pg_wal").join(&name))
+        .open(fixture.server.data().join("pg_wal").join(&name))
         .unwrap();
     file.write_all_at(b"scribbled", original.len() as u64 / 2)
         .unwrap();
     for _ in 0..2 {
-        let refused = world.push(&name);
+        let refused = fixture.push(&name);
         assert_eq!(refused.code, 1);
         assert!(refused.stderr.contains("different content"), "{}", refused.stderr);
     }
-    world.assert_fetched(&name, &original);
-    let rows = world.cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
+    fixture.assert_fetched(&name, &original);
+    let rows = fixture.cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
     assert_eq!(rows[0]["journal"]["divergent"], 1);
-    let status = world.cluster.ctl(["status"]).ok().text();
+    let status = fixture.cluster.ctl(["status"]).ok().text();
     assert!(status.contains("of the same name"), "{status}");
 
-    let verified = world.cluster.ctl(["verify", SOURCE, "-o", "json"]).ok().json();
+    let verified = fixture.cluster.ctl(["verify", SOURCE, "-o", "json"]).ok().json();
     assert!(verified["pages"].as_u64().unwrap() >= 1, "{verified}");
 
-    // Not what another cluster archived, nor what is none of its files, nor for whom it is not.
-    let other = Server::init(world.base.path(), "other");
+    // Another cluster's segments, files that are not this cluster's WAL, and unauthorised users are all refused.
+    let other = Server::init(fixture.base.path(), "other");
     let foreign = other.data().join("pg_wal").join("000000010000000000000001");
-    let planted = world.server.data().join("pg_wal/0000000100000000000000F1");
+    let planted = fixture.server.data().join("pg_wal/0000000100000000000000F1");
     fs::copy(&foreign, &planted).unwrap();
-    let owner = fs::metadata(world.server.data()).unwrap();
+    let owner = fs::metadata(fixture.server.data()).unwrap();
     std::os::unix::fs::chown(&planted, Some(owner.uid()), Some(owner.gid())).unwrap();
-    let refused = world.push("0000000100000000000000F1");
+    let refused = fixture.push("0000000100000000000000F1");
     assert_eq!(refused.code, 1);
     assert!(
         refused.stderr.contains("does not match: its"),
         "{}",
         refused.stderr
     );
-    for (path, said) in [
+    for (path, expected) in [
         ("global/pg_control", "not the name"),
         ("../other/pg_wal/000000010000000000000001", "is not in"),
         ("pg_wal/000000010000000000000FFF", "not the name"),
     ] {
-        let refused = world.agent(&["wal", "push", path]);
+        let refused = fixture.agent(&["wal", "push", path]);
         assert_eq!(refused.code, 1, "{path}");
-        assert!(refused.stderr.contains(said), "{path}: {}", refused.stderr);
+        assert!(refused.stderr.contains(expected), "{path}: {}", refused.stderr);
     }
-    let (refused, _) = world.fetch(&name, &["--no-such-option"]);
+    let (refused, _) = fixture.fetch(&name, &["--no-such-option"]);
     assert_eq!(refused.code, 126, "{}", refused.stderr);
     if rustix::process::geteuid().is_root() {
         let mut command = std::process::Command::new("setpriv");
         command
             .args(["--reuid=65534", "--regid=65534", "--clear-groups"])
-            .arg(world.path("holdfast-agent"))
+            .arg(fixture.path("holdfast-agent"))
             .args(["wal", "fetch", "--source", "main", "--socket"])
-            .arg(world.path("agent.sock"))
+            .arg(fixture.path("agent.sock"))
             .args([&name, "/dev/null"])
             .current_dir(Path::new("/"));
         let refused = Output::of(command);
@@ -224,14 +225,14 @@ fn one_name_has_one_content() {
 
 #[test]
 fn wal_that_was_lost_is_found_by_verify() {
-    let mut world = World::start();
-    let name = world.segment(1);
-    world.wait_archived(&name);
-    world.server.stop();
-    let verify = || world.cluster.ctl(["verify", SOURCE, "--read-data"]);
+    let mut fixture = World::start();
+    let name = fixture.segment(1);
+    fixture.wait_archived(&name);
+    fixture.server.stop();
+    let verify = || fixture.cluster.ctl(["verify", SOURCE, "--read-data"]);
     let _ = verify().ok();
-    let mut pending = vec![world.cluster.store_dir().join("packs")];
-    let mut spoilt = 0;
+    let mut pending = vec![fixture.cluster.store_dir().join("packs")];
+    let mut corrupted = 0;
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
@@ -244,12 +245,12 @@ fn wal_that_was_lost_is_found_by_verify() {
             let mut byte = [0];
             file.read_exact_at(&mut byte, middle).unwrap();
             file.write_all_at(&[!byte[0]], middle).unwrap();
-            spoilt += 1;
+            corrupted += 1;
         }
     }
-    assert!(spoilt > 0);
+    assert!(corrupted > 0);
     let found = verify().expect_code(4);
     assert!(found.stderr.contains("WAL of db1/main"), "{}", found.stderr);
-    let (fetched, _) = world.fetch(&name, &["--fetch-timeout", "1"]);
+    let (fetched, _) = fixture.fetch(&name, &["--fetch-timeout", "1"]);
     assert_eq!(fetched.code, 126, "{}", fetched.stderr);
 }

@@ -1,4 +1,5 @@
-//! Invariant 4 for WAL: whatever a server was told to be archived is there, whoever was killed when; and it goes on.
+//! Invariant 4 for WAL: every file that was acknowledged to the server as archived can be fetched, whichever process is
+//! killed in whichever phase, and archiving resumes afterwards.
 
 use holdfast_integration::{
     harness::{Archiving, Output, Server, Who},
@@ -6,7 +7,7 @@ use holdfast_integration::{
 };
 use std::{collections::BTreeMap, fs, time::Duration};
 
-/// Who announces a phase of a push, and its name in the log.
+/// The phases of a push: the process that logs each, and its name in the log.
 const PHASES: &[(Who, &str)] = &[
     (Who::Agent, "wal-seal"),
     (Who::Agent, "wal-append"),
@@ -18,7 +19,7 @@ const PHASES: &[(Who, &str)] = &[
     (Who::Controller, "journal-append"),
 ];
 
-/// The same where the agent spools first.
+/// The phases of a push when the agent spools WAL first.
 const SPOOL_PHASES: &[(Who, &str)] = &[
     (Who::Agent, "spool-seal"),
     (Who::Agent, "spool-write"),
@@ -36,7 +37,7 @@ struct Run {
     archiving: Archiving,
     rng: Rng,
     kills: BTreeMap<String, usize>,
-    /// What the server was told to be archived, as it was.
+    /// The name and content of every file that was acknowledged to the server as archived.
     archived: BTreeMap<String, Vec<u8>>,
 }
 
@@ -55,7 +56,7 @@ impl Run {
         }
     }
 
-    /// Writes, and ends the segment; its name.
+    /// Inserts rows, switches the WAL segment and returns the name of the finished one.
     fn segment(&mut self) -> String {
         let n = self.rng.below(1 << 40);
         let server = &self.archiving.server;
@@ -67,7 +68,8 @@ impl Run {
         name
     }
 
-    /// One kill in a phase of a push, and everything that was archived checked after it.
+    /// Kills `victim` when `watched` reaches `phase` of a push, then waits for the segment and records the archived
+    /// files.
     fn kill_in(&mut self, watched: Who, phase: &str, victim: Who) {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
         let delay = Duration::from_micros(if self.rng.chance(0.5) {
@@ -85,7 +87,7 @@ impl Run {
         *self.kills.entry(name).or_default() += 1;
     }
 
-    /// What the server believes to be archived, as it is now: it does not change any more.
+    /// Records the content of each file that the server has marked as archived. These files no longer change.
     fn note_archived(&mut self) {
         let wal = self.archiving.server.data().join("pg_wal");
         for entry in fs::read_dir(wal.join("archive_status")).unwrap() {
@@ -112,7 +114,7 @@ impl Run {
                 .ok();
             assert!(
                 fs::read(&to).unwrap() == *bytes,
-                "{name} came back with another content"
+                "{name} was fetched with different content"
             );
             fs::remove_file(&to).unwrap();
         }
@@ -121,11 +123,11 @@ impl Run {
     fn finish(mut self) {
         self.note_archived();
         self.assert_none_lost();
-        // Not only in the spool, where there is one.
+        // If there is a spool, the files must also have reached the journal.
         self.archiving.wait_drained();
-        let kept = self.archiving.kept();
+        let in_journal = self.archiving.kept();
         for name in self.archived.keys() {
-            assert!(kept.contains(name), "{name} did not come to the journal");
+            assert!(in_journal.contains(name), "{name} did not reach the journal");
         }
         println!("{} files archived; kills by phase:", self.archived.len());
         for (name, count) in &self.kills {
@@ -194,7 +196,8 @@ fn the_server_dies_while_its_wal_is_spooled() {
     in_every_phase_with_a_spool(Who::Server);
 }
 
-/// A recovering server asks, and whoever dies meanwhile: it gets the file, and never hears that there is none.
+/// A recovering server's fetch returns the file, and never reports it as absent, even if the agent or the controller is
+/// killed meanwhile.
 #[test]
 fn whoever_dies_in_a_fetch_the_file_comes() {
     let mut run = Run::start("wal_is_never_lost fetch");
@@ -205,7 +208,7 @@ fn whoever_dies_in_a_fetch_the_file_comes() {
     run.note_archived();
     let dir = run.archiving.path("fetched");
     Server::make_dir(&dir);
-    // Backwards, so that none was fetched ahead.
+    // Fetch in reverse order, so that no file has been prefetched.
     let names: Vec<String> = run.archived.keys().rev().cloned().collect();
     let kills = seed::count(4, 20);
     for (round, name) in (0..kills).zip(names.iter().cycle()) {
@@ -218,18 +221,18 @@ fn whoever_dies_in_a_fetch_the_file_comes() {
             .archiving
             .agent_command(&["wal", "fetch", name, to.to_str().unwrap()]);
         let running = std::thread::spawn(move || Output::of(command));
-        let sprung = run
+        let was_killed = run
             .archiving
             .spring(Who::Agent, ("wal-fetch", mark), victim, || running.is_finished());
         let output = running.join().unwrap();
         assert_eq!(output.code, 0, "{victim:?} killed: {}", output.stderr);
         assert!(
             fs::read(&to).unwrap() == run.archived[name],
-            "{name} came back with another content"
+            "{name} was fetched with different content"
         );
         run.archiving.cluster.wait_ready();
         *run.kills
-            .entry(format!("{victim:?} in a fetch: {sprung}"))
+            .entry(format!("{victim:?} in a fetch: {was_killed}"))
             .or_default() += 1;
     }
     run.finish();

@@ -1,4 +1,5 @@
-//! When the newest state could not be restored, `status` says so; after a promotion the archive gets what it lacks.
+//! Tests that `status` reports when the newest state of a PostgreSQL source cannot be restored, and that a promoted
+//! standby archives the missing WAL.
 
 use holdfast_integration::{
     harness::{Archiving, archiving::SOURCE},
@@ -6,87 +7,92 @@ use holdfast_integration::{
 };
 use std::{fs::File, time::SystemTime};
 
-fn set(world: &Archiving, setting: &str) {
-    world.server.execute(&format!("ALTER SYSTEM {setting}"));
+fn set(fixture: &Archiving, setting: &str) {
+    fixture.server.execute(&format!("ALTER SYSTEM {setting}"));
 }
 
-fn restart(world: &mut Archiving) {
-    world.server.stop();
-    world.server.start();
+fn restart(fixture: &mut Archiving) {
+    fixture.server.stop();
+    fixture.server.start();
 }
 
-fn wait_for_reason(world: &Archiving, reason: &str) {
+fn wait_for_reason(fixture: &Archiving, reason: &str) {
     wait::until(reason, || {
-        let status = world.cluster.ctl(["status", "-o", "json"]).ok().json();
+        let status = fixture.cluster.ctl(["status", "-o", "json"]).ok().json();
         (status["recoverable"][0]["reason"] == reason).then_some(())
     });
     let code = if reason == "end-of-archive" { 0 } else { 4 };
-    let _ = world.cluster.ctl(["status", "--check"]).expect_code(code);
+    let _ = fixture.cluster.ctl(["status", "--check"]).expect_code(code);
 }
 
 #[test]
 fn what_breaks_the_archive_is_told_until_the_next_backup() {
-    let mut world = Archiving::start("");
-    let _ = world.cluster.backup(SOURCE).ok();
+    let mut fixture = Archiving::start("");
+    let _ = fixture.cluster.backup(SOURCE).ok();
     for setting in [
         "SET wal_level = minimal",
         "SET archive_mode = off",
         "SET max_wal_senders = 0",
     ] {
-        set(&world, setting);
+        set(&fixture, setting);
     }
-    restart(&mut world);
-    let _ = world.cluster.ctl(["check", SOURCE]).expect_code(4);
-    wait_for_reason(&world, "archiving-off");
+    restart(&mut fixture);
+    let _ = fixture.cluster.ctl(["check", SOURCE]).expect_code(4);
+    wait_for_reason(&fixture, "archiving-off");
 
-    // No segment is missing here.
-    set(&world, "RESET ALL");
-    restart(&mut world);
-    world.archive_all();
-    wait_for_reason(&world, "minimal-wal");
-    let _ = world.cluster.backup(SOURCE).ok();
-    wait_for_reason(&world, "end-of-archive");
+    // No segment is missing in this case.
+    set(&fixture, "RESET ALL");
+    restart(&mut fixture);
+    fixture.archive_all();
+    wait_for_reason(&fixture, "minimal-wal");
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    wait_for_reason(&fixture, "end-of-archive");
 
-    set(&world, "SET archive_command = '/bin/true'");
-    restart(&mut world);
-    world.archive_all();
-    let stalled = world.server.data().join("pg_wal/archive_status/stalled.ready");
+    set(&fixture, "SET archive_command = '/bin/true'");
+    restart(&mut fixture);
+    fixture.archive_all();
+    let stalled = fixture.server.data().join("pg_wal/archive_status/stalled.ready");
     File::create(stalled)
         .unwrap()
         .set_modified(SystemTime::UNIX_EPOCH)
         .unwrap();
-    // An agent that has just started knows this without any push.
-    world.reconfigure(|text| text);
-    wait_for_reason(&world, "gap");
-    let status = world.cluster.ctl(["status"]).ok().text();
+    // A restarted agent detects the gap without any push.
+    fixture.reconfigure(|text| text);
+    wait_for_reason(&fixture, "gap");
+    let status = fixture.cluster.ctl(["status"]).ok().text();
     assert!(status.contains("waiting on the server"), "{status}");
 }
 
 #[test]
 fn a_promoted_standby_hands_in_what_its_primary_did_not_archive() {
-    let mut world = Archiving::start("");
-    world.server.execute("CREATE TABLE t (n int)");
-    let _ = world.cluster.backup(SOURCE).ok();
-    let mut standby = world.server.standby(world.base.path(), "standby");
-    set(&world, "SET archive_command = '/bin/false'");
-    restart(&mut world);
+    let mut fixture = Archiving::start("");
+    fixture.server.execute("CREATE TABLE t (n int)");
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    let mut standby = fixture.server.standby(fixture.base.path(), "standby");
+    set(&fixture, "SET archive_command = '/bin/false'");
+    restart(&mut fixture);
     standby.start();
     for _ in 0..3 {
-        world.server.execute("INSERT INTO t VALUES (1)");
-        world.server.execute("SELECT pg_switch_wal()");
+        fixture.server.execute("INSERT INTO t VALUES (1)");
+        fixture.server.execute("SELECT pg_switch_wal()");
     }
     wait::until("the standby to follow", || {
         (standby.number("SELECT count(*) FROM t") == 3).then_some(())
     });
-    world.server.kill();
-    let dead = std::mem::replace(&mut world.server, standby);
-    let new = world.path("standby");
-    world.reconfigure(|text| text.replace(dead.data().to_str().unwrap(), new.to_str().unwrap()));
-    world.server.execute("SELECT pg_promote()");
-    world.server.execute("INSERT INTO t VALUES (1)");
-    world.archive_all();
+    fixture.server.kill();
+    let old_primary = std::mem::replace(&mut fixture.server, standby);
+    let new_data_dir = fixture.path("standby");
+    fixture.reconfigure(|text| {
+        text.replace(
+            old_primary.data().to_str().unwrap(),
+            new_data_dir.to_str().unwrap(),
+        )
+    });
+    fixture.server.execute("SELECT pg_promote()");
+    fixture.server.execute("INSERT INTO t VALUES (1)");
+    fixture.archive_all();
 
-    wait_for_reason(&world, "end-of-archive");
-    let (copy, _) = world.started_copy("copy", &["restore", SOURCE]);
+    wait_for_reason(&fixture, "end-of-archive");
+    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE]);
     assert_eq!(copy.number("SELECT count(*) FROM t"), 4);
 }

@@ -1,4 +1,5 @@
-//! A reload applies to WAL archiving, and whatever it cannot apply puts the source at risk.
+//! Tests that a reload of `agent.toml` applies to WAL archiving, and that a change that cannot be applied puts the
+//! source at risk.
 
 use holdfast_integration::{
     harness::{
@@ -26,8 +27,8 @@ pub fn reload(cluster: &Cluster, name: &str, change: impl FnOnce(String) -> Stri
 
 #[test]
 fn a_reload_reaches_the_wal_archive_or_is_reported() {
-    let world = Archiving::start("");
-    let cluster = &world.cluster;
+    let fixture = Archiving::start("");
+    let cluster = &fixture.cluster;
     let _ = cluster.backup(SOURCE).ok();
     let good = fs::read_to_string(&cluster.agent(AGENT).config).unwrap();
     let wait_for_status = |code: i32, text: &str| {
@@ -36,8 +37,8 @@ fn a_reload_reaches_the_wal_archive_or_is_reported() {
             (status.code == code && status.text().contains(text)).then_some(())
         });
     };
-    let socket = world.path("agent.sock").display().to_string();
-    let data = world.server.data().display().to_string();
+    let socket = fixture.path("agent.sock").display().to_string();
+    let data = fixture.server.data().display().to_string();
 
     // The path in `allow` is the only one that ends with the data directory.
     reload(cluster, AGENT, |text| {
@@ -50,16 +51,16 @@ fn a_reload_reaches_the_wal_archive_or_is_reported() {
         good.replace(&socket, &format!("{data}/PG_VERSION/socket"))
     });
     wait_for_status(4, "`socket` in agent.toml");
-    assert!(world.path("agent.sock").exists());
+    assert!(fixture.path("agent.sock").exists());
     reload(cluster, AGENT, |_| format!("mistake = 1\n{good}"));
     wait_for_status(4, "agent.toml is invalid");
 
     reload(cluster, AGENT, |_| {
         format!("state_dir = {:?}", cluster.agent(AGENT).state_dir)
     });
-    assert!(!world.path("agent.sock").exists());
+    assert!(!fixture.path("agent.sock").exists());
     reload(cluster, AGENT, |_| good.clone());
-    world.archive_all();
+    fixture.archive_all();
     wait_for_status(0, "");
 }
 

@@ -1,4 +1,5 @@
-//! A server that was set back archives again after one command, and both of its pasts come back.
+//! Tests `journal reset`: after this one command a rolled-back server archives again, and both of its histories remain
+//! restorable.
 
 use crate::stores::takeover::{found_anew, with_kit};
 use holdfast_integration::{
@@ -9,61 +10,69 @@ use std::{fs, process::Command};
 
 #[test]
 fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
-    let mut world = Archiving::start("");
-    let write =
-        |world: &Archiving, word: &str| world.server.execute(&format!("INSERT INTO t VALUES ('{word}')"));
-    world.server.execute("CREATE TABLE t (word text)");
-    let _ = world.cluster.backup(SOURCE).ok();
-    world.server.stop();
+    let mut fixture = Archiving::start("");
+    let write = |fixture: &Archiving, word: &str| {
+        fixture
+            .server
+            .execute(&format!("INSERT INTO t VALUES ('{word}')"))
+    };
+    fixture.server.execute("CREATE TABLE t (word text)");
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    fixture.server.stop();
     let mut copy = Command::new("cp");
-    copy.arg("-a").arg(world.server.data()).arg(world.path("image"));
+    copy.arg("-a")
+        .arg(fixture.server.data())
+        .arg(fixture.path("image"));
     let _ = Output::of(copy).ok();
-    world.server.start();
-    // So far that both pasts have segments of the same names behind the second backup.
+    fixture.server.start();
+    // Write enough WAL that both histories have segments with the same names after the second backup.
     let times = ["a", "b", "c", "d"].map(|word| {
-        write(&world, word);
-        world.archive_all();
-        world.server.query("SELECT now()")
+        write(&fixture, word);
+        fixture.archive_all();
+        fixture.server.query("SELECT now()")
     });
-    world.server.stop();
-    fs::remove_dir_all(world.server.data()).unwrap();
-    rustix::fs::rename(world.path("image"), world.server.data()).unwrap();
-    world.server.start();
-    write(&world, "x");
-    world.server.execute("SELECT pg_switch_wal()");
+    fixture.server.stop();
+    fs::remove_dir_all(fixture.server.data()).unwrap();
+    rustix::fs::rename(fixture.path("image"), fixture.server.data()).unwrap();
+    fixture.server.start();
+    write(&fixture, "x");
+    fixture.server.execute("SELECT pg_switch_wal()");
 
-    let cluster = &world.cluster;
-    let names_it = |command: &[&str]| {
+    let cluster = &fixture.cluster;
+    let suggests_reset = |command: &[&str]| {
         cluster
             .ctl(command)
             .text()
             .contains("holdfastctl journal reset db1/main")
     };
-    wait::until("status to name the remedy", || {
-        names_it(&["status"]).then_some(())
+    wait::until("status to suggest the reset", || {
+        suggests_reset(&["status"]).then_some(())
     });
-    assert!(names_it(&["check", SOURCE]));
-    let (_, said) = world.started_copy("refused", &["restore", SOURCE]);
-    assert!(said.contains("WAL has been rejected since"), "{said}");
+    assert!(suggests_reset(&["check", SOURCE]));
+    let (_, stderr) = fixture.started_copy("refused", &["restore", SOURCE]);
+    assert!(stderr.contains("WAL has been rejected since"), "{stderr}");
 
-    world.server.kill();
-    let data = world.server.data().to_str().unwrap();
-    let said = cluster
+    fixture.server.kill();
+    let data = fixture.server.data().to_str().unwrap();
+    let stderr = cluster
         .ctl(["restore", SOURCE, "--to", data, "--in-place"])
         .expect_code(11)
         .stderr;
-    assert!(said.contains("wrote WAL that differs from the archive"), "{said}");
-    world.server.start();
+    assert!(
+        stderr.contains("wrote WAL that differs from the archive"),
+        "{stderr}"
+    );
+    fixture.server.start();
 
     let _ = cluster.ctl(["journal", "reset", SOURCE]).ok();
-    write(&world, "y");
-    world.archive_all();
+    write(&fixture, "y");
+    fixture.archive_all();
     let _ = cluster.ctl(["status", "--check"]).ok();
     let _ = cluster.ctl(["gc"]).ok();
     let _ = cluster.ctl(["verify", SOURCE]).ok();
 
     let words = |name, command: &[&str]| {
-        world
+        fixture
             .started_copy(name, command)
             .0
             .query("SELECT string_agg(word, '' ORDER BY word) FROM t")
@@ -84,22 +93,22 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
             "--latest",
         ];
         assert_eq!(words(expected, &recover), expected);
-        let to = world.path("dry");
-        let said = cluster
+        let to = fixture.path("dry");
+        let stderr = cluster
             .ctl(recover.iter().chain(&["--dry-run", "--to", to.to_str().unwrap()]))
             .ok()
             .stderr;
         assert_eq!(
-            said.contains("WAL was refused since"),
+            stderr.contains("WAL was refused since"),
             expected == "abcd",
-            "{said}"
+            "{stderr}"
         );
     }
 
-    // A controller that takes the store over keeps them apart too.
-    let journals = |world: &Archiving| {
+    // A controller that takes over the store also keeps the two histories separate.
+    let journals = |fixture: &Archiving| {
         let list = |id| {
-            world
+            fixture
                 .cluster
                 .ctl(["get", "journal", &format!("{SOURCE}@{id}"), "-o", "name"])
                 .ok()
@@ -107,9 +116,9 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
         };
         ids.iter().map(list).collect::<Vec<_>>()
     };
-    let before = journals(&world);
+    let before = journals(&fixture);
     assert_ne!(before[0], before[1]);
-    let old_kit = found_anew(&mut world.cluster);
-    let _ = with_kit(&world.cluster, &old_kit, &["takeover"]).ok();
-    assert_eq!(journals(&world), before);
+    let old_kit = found_anew(&mut fixture.cluster);
+    let _ = with_kit(&fixture.cluster, &old_kit, &["takeover"]).ok();
+    assert_eq!(journals(&fixture), before);
 }

@@ -1,5 +1,5 @@
-//! WAL that waits at the agent: bounded, never lost in silence, and nobody calls the archive complete meanwhile. One test mounts a
-//! small tmpfs and needs root.
+//! Tests the agent's WAL spool: its size is bounded, WAL is never lost silently, and the archive is not reported as
+//! complete while the spool may hold WAL. One test mounts a small tmpfs and needs root.
 
 use holdfast_integration::{
     harness::{
@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What the tests here do with a server whose WAL is spooled.
+/// An archiving server whose WAL is spooled, with helpers for these tests.
 struct World(Archiving);
 
 impl std::ops::Deref for World {
@@ -35,12 +35,12 @@ impl std::ops::DerefMut for World {
 
 impl World {
     fn start(size: &str) -> Self {
-        let world = Archiving::start_spooling(size);
-        world.server.execute("CREATE TABLE rows (i int, text text)");
-        Self(world)
+        let fixture = Archiving::start_spooling(size);
+        fixture.server.execute("CREATE TABLE rows (i int, text text)");
+        Self(fixture)
     }
 
-    /// Writes, and ends the segment; its name.
+    /// Inserts rows, switches the WAL segment and returns the name of the finished one.
     fn segment(&self) -> String {
         self.server.execute(
             "INSERT INTO rows SELECT i, md5(i::text || random()::text) FROM generate_series(1, 2000) i",
@@ -52,14 +52,14 @@ impl World {
         name
     }
 
-    /// The same with so much in it that compression does not make it small.
+    /// Writes a segment with enough random data that it stays large when compressed.
     fn large_segment(&self) -> String {
         self.server
             .execute("INSERT INTO rows SELECT i, md5(random()::text) FROM generate_series(1, 120000) i");
         self.segment()
     }
 
-    /// A segment that the server was told to be archived.
+    /// Writes a segment and waits until it is acknowledged to the server as archived. Returns its name.
     fn archived(&self) -> String {
         let name = self.segment();
         self.wait_archived(&name);
@@ -74,13 +74,13 @@ impl World {
         self.server.data().join("pg_wal").join(name)
     }
 
-    fn fetch(&self, name: &str, more: &[&str]) -> (Output, PathBuf) {
+    fn fetch(&self, name: &str, extra_args: &[&str]) -> (Output, PathBuf) {
         let dir = self.path("fetched");
         Server::make_dir(&dir);
         let to = dir.join(name);
         let _ = fs::remove_file(&to);
         let mut args = vec!["wal", "fetch", "--fetch-timeout", "1"];
-        args.extend(more);
+        args.extend(extra_args);
         args.extend([name, to.to_str().unwrap()]);
         (self.agent(&args), to)
     }
@@ -90,7 +90,7 @@ impl World {
         let _ = output.ok();
         assert!(
             fs::read(to).unwrap() == expected,
-            "{name} came back with another content"
+            "{name} was fetched with different content"
         );
     }
 
@@ -104,24 +104,29 @@ impl World {
         self.cluster.wait_connected(AGENT);
     }
 
-    fn restore(&self, to: &str, more: &[&str]) -> Output {
+    fn restore(&self, to: &str, extra_args: &[&str]) -> Output {
         let to = self.path(to);
         let fixed = ["restore", SOURCE, "--to", to.to_str().unwrap()];
-        self.cluster.ctl(fixed.iter().chain(more))
+        self.cluster.ctl(fixed.iter().chain(extra_args))
     }
 
+    /// The controllers' spool records for the source. A record is `open` while its spool may hold unarchived WAL.
     fn tails(&self) -> serde_json::Value {
         let described = self.cluster.ctl(["describe", "journal", SOURCE, "-o", "json"]);
         described.ok().json()["tails"].clone()
     }
 
-    fn wait_status(&self, said: &str) {
-        wait::until("the status to say so", || {
-            self.cluster.ctl(["status"]).text().contains(said).then_some(())
+    fn wait_status(&self, expected: &str) {
+        wait::until("the expected status", || {
+            self.cluster
+                .ctl(["status"])
+                .text()
+                .contains(expected)
+                .then_some(())
         });
     }
 
-    /// A server on a restored directory, once it takes writes.
+    /// Starts a server on a restored directory and waits until it accepts writes.
     fn recovered(&self, to: &str) -> Server {
         let mut server = Server::at(&self.path(to), &self.path("restored.socket"));
         server.start();
@@ -132,20 +137,20 @@ impl World {
     }
 }
 
-/// What is kept came in the order of its names.
-fn assert_in_order(world: &World) {
-    let rows = world
+/// Asserts that the journal received the segments in name order, and that none is missing.
+fn assert_in_order(fixture: &World) {
+    let rows = fixture
         .cluster
         .ctl(["get", "journal", SOURCE, "-o", "json"])
         .ok()
         .rows();
-    // Notes of backups come when the backup ends, whichever segment they are named after.
+    // Ignore backup history files, which arrive when the backup ends, whichever segment they are named after.
     let segments = rows
         .iter()
         .filter(|row| row["name"].as_str().unwrap().len() == 24);
     let times: Vec<&str> = segments.map(|row| row["kept_at"].as_str().unwrap()).collect();
     assert!(times.is_sorted(), "{rows:?}");
-    let described = world
+    let described = fixture
         .cluster
         .ctl(["describe", "journal", SOURCE, "-o", "json"])
         .ok();
@@ -155,173 +160,177 @@ fn assert_in_order(world: &World) {
 #[test]
 fn with_the_controllers_away_commits_go_on_and_all_of_it_arrives_in_order() {
     const LIMIT: u64 = 64 << 20;
-    let mut world = World::start("64MiB");
-    transfers::make(&world.server, "");
-    let workload = world.workload(4, 400);
-    let _ = world.cluster.backup(SOURCE).ok();
-    world.archived();
-    world.wait_drained();
+    let mut fixture = World::start("64MiB");
+    transfers::make(&fixture.server, "");
+    let workload = fixture.workload(4, 400);
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    fixture.archived();
+    fixture.wait_drained();
 
-    world.cluster.kill_controller();
-    let away = Instant::now();
-    let long = Duration::from_secs(if seed::long() { 600 } else { 0 });
-    let (mut most, mut moved) = (0, transfers::count(&world.server));
-    // Until the spool is full and the server keeps its WAL.
+    fixture.cluster.kill_controller();
+    let outage_start = Instant::now();
+    let min_outage = Duration::from_secs(if seed::long() { 600 } else { 0 });
+    let (mut peak_bytes, mut last_count) = (0, transfers::count(&fixture.server));
+    // Write until the spool is full and WAL accumulates on the server.
     loop {
-        world.large_segment();
-        most = most.max(world.spooled().1);
-        assert!(most <= LIMIT, "{most} bytes in a spool of {LIMIT}");
-        let now = transfers::count(&world.server);
-        assert!(now > moved, "no money moves while the controllers are away");
-        moved = now;
-        if world.ready() >= 6 && away.elapsed() >= long {
+        fixture.large_segment();
+        peak_bytes = peak_bytes.max(fixture.spooled().1);
+        assert!(peak_bytes <= LIMIT, "{peak_bytes} bytes in a spool of {LIMIT}");
+        let count = transfers::count(&fixture.server);
+        assert!(
+            count > last_count,
+            "no transfer committed while the controllers were offline"
+        );
+        last_count = count;
+        if fixture.ready() >= 6 && outage_start.elapsed() >= min_outage {
             break;
         }
-        if world.ready() >= 6 {
-            // Not so fast that ten minutes of it fill the disk.
+        if fixture.ready() >= 6 {
+            // Slow down, so that a ten-minute outage does not fill the disk.
             wait::pause_for(Duration::from_secs(5));
         }
     }
     println!(
-        "away for {:?}: at most {} MiB spooled, {} files ready at the server",
-        away.elapsed(),
-        most >> 20,
-        world.ready()
+        "offline for {:?}: at most {} MiB spooled, {} files ready at the server",
+        outage_start.elapsed(),
+        peak_bytes >> 20,
+        fixture.ready()
     );
-    assert!(most > LIMIT / 2, "the spool was never used: {most}");
+    assert!(peak_bytes > LIMIT / 2, "the spool was never used: {peak_bytes}");
 
-    world.start_controller_again();
-    world.cluster.wait_connected(AGENT);
+    fixture.start_controller_again();
+    fixture.cluster.wait_connected(AGENT);
     workload.terminate();
-    let total = transfers::count(&world.server);
-    let last = world.segment();
-    world.wait_archived(&last);
-    world.wait_drained();
-    assert_in_order(&world);
-    assert!(world.kept().contains(&last));
+    let total = transfers::count(&fixture.server);
+    let last = fixture.segment();
+    fixture.wait_archived(&last);
+    fixture.wait_drained();
+    assert_in_order(&fixture);
+    assert!(fixture.kept().contains(&last));
 
-    let _ = world.restore("restored", &["--latest"]).ok();
-    let mut restored = world.recovered("restored");
+    let _ = fixture.restore("restored", &["--latest"]).ok();
+    let mut restored = fixture.recovered("restored");
     assert_eq!(transfers::count(&restored), total);
     transfers::check(&restored);
     restored.stop();
-    world.server.stop();
+    fixture.server.stop();
 }
 
 #[test]
 fn what_waits_in_a_spool_keeps_its_tail_open() {
-    let mut world = World::start("1GiB");
-    let _ = world.cluster.backup(SOURCE).ok();
-    let first = world.archived();
-    world.wait_drained();
-    assert_eq!(world.tails()[0]["open"], false, "{}", world.tails());
-    let _ = world.restore("closed", &["--latest"]).ok();
-    let rows = world.server.number("SELECT count(*) FROM rows");
+    let mut fixture = World::start("1GiB");
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    let first = fixture.archived();
+    fixture.wait_drained();
+    assert_eq!(fixture.tails()[0]["open"], false, "{}", fixture.tails());
+    let _ = fixture.restore("closed", &["--latest"]).ok();
+    let rows = fixture.server.number("SELECT count(*) FROM rows");
 
-    world.cluster.kill_controller();
-    let waiting = world.archived();
-    assert_eq!(world.spooled().0, [waiting.as_str()]);
-    // On its own host it is found all the same, and what is in neither place is not called absent without the controllers.
-    let content = fs::read(world.in_pg_wal(&waiting)).unwrap();
-    world.assert_fetched(&waiting, &content);
-    let (unknown, _) = world.fetch("00000009.history", &[]);
+    fixture.cluster.kill_controller();
+    let waiting = fixture.archived();
+    assert_eq!(fixture.spooled().0, [waiting.as_str()]);
+    // Spooled WAL can be fetched on its own host. Without the controllers, a file that is not in the spool is not
+    // reported as absent.
+    let content = fs::read(fixture.in_pg_wal(&waiting)).unwrap();
+    fixture.assert_fetched(&waiting, &content);
+    let (unknown, _) = fixture.fetch("00000009.history", &[]);
     assert_eq!(unknown.code, 126, "{}", unknown.stderr);
 
-    world.cluster.kill_agent(AGENT);
-    world.start_controller_again();
-    let refused = world.restore("refused", &["--latest"]).expect_code(11);
+    fixture.cluster.kill_agent(AGENT);
+    fixture.start_controller_again();
+    let refused = fixture.restore("refused", &["--latest"]).expect_code(11);
     assert!(refused.stderr.contains("agent db1"), "{}", refused.stderr);
     assert!(refused.stderr.contains("--accept-loss"), "{}", refused.stderr);
-    // That is what is meant without a target, too.
-    let _ = world.restore("refused", &[]).expect_code(11);
-    assert!(!world.path("refused").exists());
-    assert_eq!(world.tails()[0]["open"], true);
-    world.wait_status("may contain unarchived WAL");
+    // A restore without a target means `--latest`, so it is refused too.
+    let _ = fixture.restore("refused", &[]).expect_code(11);
+    assert!(!fixture.path("refused").exists());
+    assert_eq!(fixture.tails()[0]["open"], true);
+    fixture.wait_status("may contain unarchived WAL");
 
-    let _ = world.restore("accepted", &["--latest", "--accept-loss"]).ok();
-    let mut accepted = world.recovered("accepted");
+    let _ = fixture.restore("accepted", &["--latest", "--accept-loss"]).ok();
+    let mut accepted = fixture.recovered("accepted");
     assert_eq!(accepted.number("SELECT count(*) FROM rows"), rows);
     accepted.stop();
-    // What the archive has reaches the end of the backup, whatever waits elsewhere.
-    let _ = world.restore("covered", &["--immediate"]).ok();
+    // The archived WAL is enough to reach the end of the backup, whatever the spool holds.
+    let _ = fixture.restore("covered", &["--immediate"]).ok();
 
-    world.start_agent_again();
-    world.wait_drained();
-    let _ = world.restore("complete", &["--latest"]).ok();
-    let mut complete = world.recovered("complete");
+    fixture.start_agent_again();
+    fixture.wait_drained();
+    let _ = fixture.restore("complete", &["--latest"]).ok();
+    let mut complete = fixture.recovered("complete");
     assert_eq!(complete.number("SELECT count(*) FROM rows"), rows + 2000);
     complete.stop();
-    assert!(world.kept().contains(&first) && world.kept().contains(&waiting));
-    // The spool is empty, so 'absent' is certain again.
-    let (absent, _) = world.fetch("00000009.history", &[]);
+    assert!(fixture.kept().contains(&first) && fixture.kept().contains(&waiting));
+    // The spool is empty, so a missing file is reported as absent again.
+    let (absent, _) = fixture.fetch("00000009.history", &[]);
     assert_eq!(absent.code, 1, "{}", absent.stderr);
-    world.server.stop();
+    fixture.server.stop();
 }
 
 #[test]
 fn a_spool_that_was_given_up_holds_nothing_up_until_it_is_there_again() {
-    let mut world = World::start("1GiB");
-    let _ = world.cluster.backup(SOURCE).ok();
-    world.archived();
-    world.wait_drained();
-    let give_up = |world: &World| {
-        world
+    let mut fixture = World::start("1GiB");
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    fixture.archived();
+    fixture.wait_drained();
+    let give_up = |fixture: &World| {
+        fixture
             .cluster
             .ctl(["journal", "give-up", SOURCE, "--agent", AGENT])
     };
-    let refused = give_up(&world).expect_code(11);
+    let refused = give_up(&fixture).expect_code(11);
     assert!(refused.stderr.contains("has that spool"), "{}", refused.stderr);
 
-    let lose = |world: &mut World| {
-        world.cluster.kill_controller();
-        let waiting = world.archived();
-        world.cluster.kill_agent(AGENT);
-        world.start_controller_again();
-        let _ = world.restore("refused", &["--latest"]).expect_code(11);
+    let lose_spool = |fixture: &mut World| {
+        fixture.cluster.kill_controller();
+        let waiting = fixture.archived();
+        fixture.cluster.kill_agent(AGENT);
+        fixture.start_controller_again();
+        let _ = fixture.restore("refused", &["--latest"]).expect_code(11);
         waiting
     };
-    let waiting = lose(&mut world);
-    let _ = give_up(&world).ok();
-    assert!(world.tails().is_null(), "{}", world.tails());
-    let _ = give_up(&world).expect_code(10);
-    let _ = world.restore("without", &["--latest"]).ok();
+    let waiting = lose_spool(&mut fixture);
+    let _ = give_up(&fixture).ok();
+    assert!(fixture.tails().is_null(), "{}", fixture.tails());
+    let _ = give_up(&fixture).expect_code(10);
+    let _ = fixture.restore("without", &["--latest"]).ok();
 
-    // Its disk was not lost after all: what it held arrives, and it counts again.
-    world.start_agent_again();
-    world.wait_drained();
-    assert!(world.kept().contains(&waiting));
-    wait::until("the spool to count again", || {
-        (!world.tails().is_null()).then_some(())
+    // The spool's disk was not lost after all: its WAL arrives, and the spool is registered again.
+    fixture.start_agent_again();
+    fixture.wait_drained();
+    assert!(fixture.kept().contains(&waiting));
+    wait::until("the spool to be registered again", || {
+        (!fixture.tails().is_null()).then_some(())
     });
-    lose(&mut world);
-    world.server.stop();
+    lose_spool(&mut fixture);
+    fixture.server.stop();
 }
 
 #[test]
 fn a_spool_that_is_taken_out_of_the_configuration_is_drained_and_closed() {
-    let mut world = World::start("1GiB");
-    world.archived();
-    world.wait_drained();
-    world.cluster.kill_controller();
-    let waiting = world.archived();
-    world.cluster.kill_agent(AGENT);
-    let config = world.cluster.agent(AGENT).config.clone();
+    let mut fixture = World::start("1GiB");
+    fixture.archived();
+    fixture.wait_drained();
+    fixture.cluster.kill_controller();
+    let waiting = fixture.archived();
+    fixture.cluster.kill_agent(AGENT);
+    let config = fixture.cluster.agent(AGENT).config.clone();
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.replace("spool = \"1GiB\"", "")).unwrap();
-    world.start_controller_again();
-    assert_eq!(world.tails()[0]["open"], true);
-    world.start_agent_again();
-    world.wait_drained();
-    assert!(world.kept().contains(&waiting));
-    wait::until("the controllers to hear of it", || {
-        world.tails().is_null().then_some(())
+    fixture.start_controller_again();
+    assert_eq!(fixture.tails()[0]["open"], true);
+    fixture.start_agent_again();
+    fixture.wait_drained();
+    assert!(fixture.kept().contains(&waiting));
+    wait::until("the spool record to be removed", || {
+        fixture.tails().is_null().then_some(())
     });
-    let next = world.archived();
+    let next = fixture.archived();
     assert!(
-        world.kept().contains(&next),
-        "it was called archived and is not there"
+        fixture.kept().contains(&next),
+        "the segment was acknowledged but is not in the journal"
     );
-    world.server.stop();
+    fixture.server.stop();
 }
 
 fn flip(path: &Path) {
@@ -334,136 +343,140 @@ fn flip(path: &Path) {
 
 #[test]
 fn a_flipped_byte_in_the_spool_is_seen_and_healed_where_it_can_be() {
-    let mut world = World::start("1GiB");
-    let _ = world.cluster.backup(SOURCE).ok();
-    world.archived();
-    world.wait_drained();
-    world.cluster.kill_controller();
-    let healed = world.archived();
-    let lost = world.archived();
-    let after = world.archived();
-    assert_eq!(world.spooled().0.len(), 3);
-    world.cluster.kill_agent(AGENT);
-    flip(&world.spool().join(&healed));
-    flip(&world.spool().join(&lost));
-    let original = fs::read(world.in_pg_wal(&healed)).unwrap();
-    let wrong = fs::read(world.in_pg_wal(&lost)).unwrap();
-    world.server.stop();
-    fs::remove_file(world.in_pg_wal(&lost)).unwrap();
+    let mut fixture = World::start("1GiB");
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    fixture.archived();
+    fixture.wait_drained();
+    fixture.cluster.kill_controller();
+    let repairable = fixture.archived();
+    let lost = fixture.archived();
+    let after = fixture.archived();
+    assert_eq!(fixture.spooled().0.len(), 3);
+    fixture.cluster.kill_agent(AGENT);
+    flip(&fixture.spool().join(&repairable));
+    flip(&fixture.spool().join(&lost));
+    let original = fs::read(fixture.in_pg_wal(&repairable)).unwrap();
+    let lost_content = fs::read(fixture.in_pg_wal(&lost)).unwrap();
+    fixture.server.stop();
+    fs::remove_file(fixture.in_pg_wal(&lost)).unwrap();
 
-    world.start_controller_again();
-    world.start_agent_again();
-    world.wait_drained();
-    let kept = world.kept();
+    fixture.start_controller_again();
+    fixture.start_agent_again();
+    fixture.wait_drained();
+    let archived = fixture.kept();
     assert!(
-        kept.contains(&healed) && kept.contains(&after) && !kept.contains(&lost),
-        "{kept:?}"
+        archived.contains(&repairable) && archived.contains(&after) && !archived.contains(&lost),
+        "{archived:?}"
     );
-    world.assert_fetched(&healed, &original);
-    let aside = world.spool().join("aside");
+    fixture.assert_fetched(&repairable, &original);
+    let aside = fixture.spool().join("aside");
     let set_aside: Vec<_> = fs::read_dir(&aside)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .collect();
     assert_eq!(set_aside.len(), 1, "{set_aside:?}");
     assert!(set_aside[0].to_str().unwrap().contains(&lost));
-    world.wait_status("set aside");
-    assert_eq!(world.tails()[0]["open"], true);
-    let _ = world.restore("refused", &["--latest"]).expect_code(11);
+    fixture.wait_status("set aside");
+    assert_eq!(fixture.tails()[0]["open"], true);
+    let _ = fixture.restore("refused", &["--latest"]).expect_code(11);
 
-    // Whoever has it elsewhere puts it back, and takes the damaged one away.
-    fs::write(world.in_pg_wal(&lost), wrong).unwrap();
-    let owner = fs::metadata(world.server.data()).unwrap();
+    // An operator pushes an intact copy from elsewhere, and deletes the damaged file.
+    fs::write(fixture.in_pg_wal(&lost), lost_content).unwrap();
+    let owner = fs::metadata(fixture.server.data()).unwrap();
     let (uid, gid) = (
         std::os::unix::fs::MetadataExt::uid(&owner),
         std::os::unix::fs::MetadataExt::gid(&owner),
     );
-    std::os::unix::fs::chown(world.in_pg_wal(&lost), Some(uid), Some(gid)).unwrap();
-    let _ = world.pushed(&lost).ok();
+    std::os::unix::fs::chown(fixture.in_pg_wal(&lost), Some(uid), Some(gid)).unwrap();
+    let _ = fixture.pushed(&lost).ok();
     fs::remove_file(&set_aside[0]).unwrap();
-    world.wait_drained();
-    assert!(world.kept().contains(&lost));
-    wait::until("the tail to be closed", || {
-        (world.tails()[0]["open"] == false).then_some(())
+    fixture.wait_drained();
+    assert!(fixture.kept().contains(&lost));
+    wait::until("the spool record to be closed", || {
+        (fixture.tails()[0]["open"] == false).then_some(())
     });
 }
 
 #[test]
 fn what_cannot_be_read_for_a_while_arrives_all_the_same() {
-    let mut world = World::start("1GiB");
-    world.archived();
-    world.wait_drained();
-    world.cluster.kill_controller();
-    let name = world.archived();
-    world.server.stop();
-    fs::remove_file(world.in_pg_wal(&name)).unwrap();
-    // The disk does not give it out now.
-    let (path, elsewhere) = (world.spool().join(&name), world.path("elsewhere"));
-    fs::copy(&path, &elsewhere).unwrap();
+    let mut fixture = World::start("1GiB");
+    fixture.archived();
+    fixture.wait_drained();
+    fixture.cluster.kill_controller();
+    let name = fixture.archived();
+    fixture.server.stop();
+    fs::remove_file(fixture.in_pg_wal(&name)).unwrap();
+    // Make the spooled file temporarily unreadable by replacing it with a symlink loop.
+    let (path, saved) = (fixture.spool().join(&name), fixture.path("elsewhere"));
+    fs::copy(&path, &saved).unwrap();
     fs::remove_file(&path).unwrap();
     symlink(&path, &path).unwrap();
-    world.start_controller_again();
-    wait::until("the agent to try", || {
-        let log = world.cluster.agent_process(AGENT).tail(40);
+    fixture.start_controller_again();
+    wait::until("the agent to fail to read the file", || {
+        let log = fixture.cluster.agent_process(AGENT).tail(40);
         log.contains("symbolic links").then_some(())
     });
-    assert!(!world.kept().contains(&name));
-    let aside = fs::read_dir(world.spool().join("aside")).unwrap().count();
+    assert!(!fixture.kept().contains(&name));
+    let aside = fs::read_dir(fixture.spool().join("aside")).unwrap().count();
     assert_eq!(aside, 0);
-    // The same bytes under its name again.
-    let back = world.spool().join("back");
-    fs::copy(&elsewhere, &back).unwrap();
-    rustix::fs::rename(&back, &path).unwrap();
+    // Put the original content back.
+    let temporary = fixture.spool().join("back");
+    fs::copy(&saved, &temporary).unwrap();
+    rustix::fs::rename(&temporary, &path).unwrap();
     wait::until("the file to arrive", || {
-        world.kept().contains(&name).then_some(())
+        fixture.kept().contains(&name).then_some(())
     });
-    world.wait_drained();
+    fixture.wait_drained();
 }
 
 #[test]
 fn another_content_under_a_name_is_refused_or_set_aside() {
-    let mut world = World::start("1GiB");
-    let name = world.archived();
-    world.wait_drained();
-    let second = world.segment();
-    world.wait_archived(&second);
-    world.wait_drained();
-    let original = fs::read(world.in_pg_wal(&name)).unwrap();
-    world.server.stop();
-    // The same again is archived, in the journal as in the spool.
-    assert_eq!(world.pushed(&name).ok().code, 0);
-    let file = File::options().write(true).open(world.in_pg_wal(&name)).unwrap();
+    let mut fixture = World::start("1GiB");
+    let name = fixture.archived();
+    fixture.wait_drained();
+    let second = fixture.segment();
+    fixture.wait_archived(&second);
+    fixture.wait_drained();
+    let original = fs::read(fixture.in_pg_wal(&name)).unwrap();
+    fixture.server.stop();
+    // Pushing identical content again succeeds, whether the file is in the journal or in the spool.
+    assert_eq!(fixture.pushed(&name).ok().code, 0);
+    let file = File::options()
+        .write(true)
+        .open(fixture.in_pg_wal(&name))
+        .unwrap();
     file.write_all_at(b"scribbled", original.len() as u64 / 2)
         .unwrap();
-    let refused = world.pushed(&name);
+    let refused = fixture.pushed(&name);
     assert_eq!(refused.code, 1);
     assert!(refused.stderr.contains("different content"), "{}", refused.stderr);
 
-    // With nobody to ask, the spool takes it; then it is refused there, too, when it changes.
-    world.cluster.kill_controller();
+    // Without the controllers, the spool accepts the different content. It then refuses any further change under that
+    // name.
+    fixture.cluster.kill_controller();
     file.write_all_at(b"scribbled again", original.len() as u64 / 2)
         .unwrap();
-    let _ = world.pushed(&name).ok();
-    let _ = world.pushed(&name).ok();
+    let _ = fixture.pushed(&name).ok();
+    let _ = fixture.pushed(&name).ok();
     file.write_all_at(b"and otherwise", original.len() as u64 / 4)
         .unwrap();
-    assert_eq!(world.pushed(&name).code, 1);
-    world.start_controller_again();
-    world.cluster.wait_connected(AGENT);
-    world.wait_drained();
-    world.assert_fetched(&name, &original);
-    let aside = fs::read_dir(world.spool().join("aside")).unwrap().count();
+    assert_eq!(fixture.pushed(&name).code, 1);
+    fixture.start_controller_again();
+    fixture.cluster.wait_connected(AGENT);
+    fixture.wait_drained();
+    fixture.assert_fetched(&name, &original);
+    let aside = fs::read_dir(fixture.spool().join("aside")).unwrap().count();
     assert_eq!(aside, 1);
-    world.wait_status("set aside");
-    world.wait_status("of the same name");
-    assert_eq!(world.tails()[0]["open"], true);
+    fixture.wait_status("set aside");
+    fixture.wait_status("of the same name");
+    assert_eq!(fixture.tails()[0]["open"], true);
 }
 
 /// A small tmpfs, unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    fn mount(at: &Path, mib: u32) -> Self {
+    fn mount(path: &Path, mib: u32) -> Self {
         let mut command = Command::new("mount");
         command
             .args([
@@ -473,9 +486,9 @@ impl SmallDisk {
                 &format!("size={mib}m,mode=700"),
                 "holdfast-test",
             ])
-            .arg(at);
+            .arg(path);
         let _ = Output::of(command).ok();
-        Self(at.to_owned())
+        Self(path.to_owned())
     }
 }
 
@@ -493,38 +506,38 @@ fn with_a_full_disk_wal_goes_to_the_controllers_or_stays_at_the_server() {
         println!("skipped: mounting a tmpfs needs root");
         return;
     }
-    let mut world = World::start("1GiB");
-    world.archived();
-    world.wait_drained();
-    world.cluster.kill_agent(AGENT);
-    // 64 MiB of it are left free: there is room for a segment or two.
-    let disk = SmallDisk::mount(&world.spool(), 90);
-    world.start_agent_again();
-    let before = world.archived();
-    world.wait_drained();
-    world.cluster.kill_controller();
-    let names: Vec<String> = (0..6).map(|_| world.large_segment()).collect();
+    let mut fixture = World::start("1GiB");
+    fixture.archived();
+    fixture.wait_drained();
+    fixture.cluster.kill_agent(AGENT);
+    // The agent leaves 64 MiB free, so there is space for only one or two segments.
+    let disk = SmallDisk::mount(&fixture.spool(), 90);
+    fixture.start_agent_again();
+    let before = fixture.archived();
+    fixture.wait_drained();
+    fixture.cluster.kill_controller();
+    let names: Vec<String> = (0..6).map(|_| fixture.large_segment()).collect();
     wait::until("the disk to be full", || {
-        let (spooled, _) = world.spooled();
-        (!spooled.is_empty() && world.ready() > 0).then_some(())
+        let (spooled, _) = fixture.spooled();
+        (!spooled.is_empty() && fixture.ready() > 0).then_some(())
     });
-    let refused = world.pushed(names.last().unwrap());
+    let refused = fixture.pushed(names.last().unwrap());
     assert_eq!(refused.code, 1, "{}", refused.stderr);
-    world.start_controller_again();
+    fixture.start_controller_again();
     for name in &names {
-        world.wait_archived(name);
+        fixture.wait_archived(name);
     }
-    world.wait_drained();
-    // Not even one fits: straight to the controllers.
-    fs::write(world.spool().join("ballast"), vec![0; 24 << 20]).unwrap();
-    let straight = world.archived();
-    assert!(world.spooled().0.is_empty());
-    let kept = world.kept();
-    for name in names.iter().chain([&before, &straight]) {
-        assert!(kept.contains(name), "{name} of {kept:?}");
+    fixture.wait_drained();
+    // When not even one segment fits, WAL goes directly to the controllers.
+    fs::write(fixture.spool().join("ballast"), vec![0; 24 << 20]).unwrap();
+    let unspooled = fixture.archived();
+    assert!(fixture.spooled().0.is_empty());
+    let archived = fixture.kept();
+    for name in names.iter().chain([&before, &unspooled]) {
+        assert!(archived.contains(name), "{name} of {archived:?}");
     }
-    assert_in_order(&world);
-    world.server.stop();
-    world.cluster.kill_agent(AGENT);
+    assert_in_order(&fixture);
+    fixture.server.stop();
+    fixture.cluster.kill_agent(AGENT);
     drop(disk);
 }

@@ -1,4 +1,4 @@
-//! Every kind of recovery uses the streamed part of the unfinished WAL segment.
+//! Tests that every kind of restore uses the streamed part of the unfinished WAL segment.
 
 use holdfast_integration::{
     harness::{
@@ -11,21 +11,21 @@ use holdfast_integration::{
 use serde_json::json;
 use std::{fs, path::Path};
 
-/// A server without `archive_command` that is streamed asynchronously and has a backup with row 1.
+/// Starts a server without `archive_command` that is streamed asynchronously, and takes a backup that contains row 1.
 fn start() -> Archiving {
     let (base, mut cluster) = (Server::base(), Cluster::start());
     let mut server = Server::init(base.path(), "main");
     server.start();
     server.execute("CREATE TABLE rows AS SELECT 1 AS i");
     let _ = archiving::attach(&mut cluster, &server, base.path());
-    let mut world = Archiving {
+    let mut fixture = Archiving {
         cluster,
         server,
         base,
     };
-    let (targets, scratch) = (world.path("restores"), world.path("scratch"));
+    let (targets, scratch) = (fixture.path("restores"), fixture.path("scratch"));
     Server::make_dir(&targets);
-    world.reconfigure(|text| {
+    fixture.reconfigure(|text| {
         let mut config: toml::Table = text.parse().unwrap();
         let base = targets.parent().unwrap().to_str().unwrap();
         config.insert("allow".into(), vec![base].into());
@@ -33,12 +33,12 @@ fn start() -> Archiving {
         config.insert("scratch".into(), scratch.to_str().unwrap().into());
         config.to_string()
     });
-    world.cluster.apply(&format!(
+    fixture.cluster.apply(&format!(
         "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true, streaming: async}}\n"
     ));
-    wait_streamed(&world.server);
-    let _ = world.cluster.backup(SOURCE).ok();
-    world
+    wait_streamed(&fixture.server);
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    fixture
 }
 
 fn wait_streamed(server: &Server) {
@@ -73,76 +73,76 @@ fn current_segment(server: &Server) -> String {
 
 #[test]
 fn restores_reach_targets_inside_the_unfinished_segment() {
-    let mut world = start();
-    let after_second = commit(&world.server, 2);
-    let position = world.server.query("SELECT pg_current_wal_insert_lsn()");
+    let mut fixture = start();
+    let after_second = commit(&fixture.server, 2);
+    let position = fixture.server.query("SELECT pg_current_wal_insert_lsn()");
     // This directory gets a shorter copy of the segment.
-    let _ = world.cluster.restore(SOURCE, &world.path("early")).ok();
-    // A restart moves the WAL so far into a range entry. The rest stays in the tail.
-    assert!(world.cluster.agent_process(AGENT).terminate().success());
-    let vault = entries(&world.cluster.store_dir().join("roots")).remove(0);
-    let snapshot = world.cluster.snapshots(SOURCE).remove(0);
+    let _ = fixture.cluster.restore(SOURCE, &fixture.path("early")).ok();
+    // Restarting the agent moves the WAL received so far into a range entry. Later WAL stays in the stream tail.
+    assert!(fixture.cluster.agent_process(AGENT).terminate().success());
+    let vault = entries(&fixture.cluster.store_dir().join("roots")).remove(0);
+    let snapshot = fixture.cluster.snapshots(SOURCE).remove(0);
     let mut early_pages = entries(&vault);
     early_pages.retain(|root| !root.ends_with(&snapshot));
-    world.cluster.start_agent(AGENT, None);
-    commit(&world.server, 3);
-    let after_last = commit(&world.server, 4);
-    let segment = current_segment(&world.server);
-    assert!(!world.kept().contains(&segment), "{segment} is finished");
+    fixture.cluster.start_agent(AGENT, None);
+    commit(&fixture.server, 3);
+    let after_last = commit(&fixture.server, 4);
+    let segment = current_segment(&fixture.server);
+    assert!(!fixture.kept().contains(&segment), "{segment} is finished");
 
     // Heartbeats make a time after the last commit recoverable.
     wait::until("a heartbeat after the last commit", || {
-        let status = world.cluster.ctl(["status", "-o", "json"]).json();
+        let status = fixture.cluster.ctl(["status", "-o", "json"]).json();
         let found = &status["recoverable"][0];
         assert_eq!(found["reason"], "end-of-archive", "{status}");
         let until = found["until"].as_str().unwrap();
         let is_later = format!("SELECT '{until}'::timestamptz > '{after_last}'");
-        (world.server.query(&is_later) == "t").then_some(())
+        (fixture.server.query(&is_later) == "t").then_some(())
     });
     for (name, target, row) in [
         ("inside", ["--at", &after_second], 2),
         ("position", ["--lsn", &position], 2),
         ("idle", ["--at", &after_last], 4),
     ] {
-        let (copy, _) = world.started_copy(name, &["restore", SOURCE, target[0], target[1]]);
+        let (copy, _) = fixture.started_copy(name, &["restore", SOURCE, target[0], target[1]]);
         assert_eq!(last_row(&copy), row, "{name}");
     }
-    let (early, _) = world.started_copy("early", &["restore", SOURCE, "--in-place"]);
+    let (early, _) = fixture.started_copy("early", &["restore", SOURCE, "--in-place"]);
     assert_eq!(last_row(&early), 4, "the shorter local segment was preferred");
     drop(early);
 
-    let tested = world
+    let tested = fixture
         .cluster
         .ctl(["verify", SOURCE, "--test-restore", "--wait", "-o", "json"]);
     let tested = tested.ok().text();
     let mut words = tested.split('"').filter(|word| word.starts_with("0/"));
     let is_after = |lsn: &str| {
-        world
+        fixture
             .server
             .query(&format!("SELECT '{lsn}'::pg_lsn > '{position}'"))
             == "t"
     };
     assert!(words.any(is_after), "{tested}");
 
-    // A plan reports a recovery point after the last commit.
-    let to = world.path("restores/planned");
+    // A recovery plan reports a recovery point after the last commit.
+    let to = fixture.path("restores/planned");
     let steps = json!([{"name": "restore", "restore": {"source": SOURCE, "agent": AGENT, "to": to}}]);
-    world
+    fixture
         .cluster
         .apply(&format!("kind: RecoveryPlan\nname: test\nsteps: {steps}\n"));
-    let report = world
+    let report = fixture
         .cluster
         .ctl(["plan", "run", "test", "-o", "json"])
         .ok()
         .json();
     let point = report["recovery_point"].as_str().unwrap();
     let is_later = format!("SELECT '{point}'::timestamptz >= '{after_last}'");
-    assert_eq!(world.server.query(&is_later), "t", "{report}");
+    assert_eq!(fixture.server.query(&is_later), "t", "{report}");
     assert!(to.join(format!("pg_wal/archive_status/{segment}.done")).exists());
 
-    let connection = world.server.connection();
-    let mut table = world.cluster.command(&world.cluster.binaries().ctl());
-    table.env("TMPDIR", world.base.path());
+    let connection = fixture.server.connection();
+    let mut table = fixture.cluster.command(&fixture.cluster.binaries().ctl());
+    table.env("TMPDIR", fixture.base.path());
     table.args([
         "restore",
         SOURCE,
@@ -153,14 +153,14 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     ]);
     table.args(["--into", &connection, "--at", &after_second]);
     let _ = Output::of(table).ok();
-    assert_eq!(world.server.number("SELECT max(i) FROM earlier"), 2);
+    assert_eq!(fixture.server.number("SELECT max(i) FROM earlier"), 2);
 
-    // A damaged tail does not pass for the end of the WAL.
-    world.cluster.kill_agent(AGENT);
-    world.cluster.kill_controller();
-    let store = world.cluster.store_dir();
+    // A damaged stream tail is not mistaken for the end of the WAL.
+    fixture.cluster.kill_agent(AGENT);
+    fixture.cluster.kill_controller();
+    let store = fixture.cluster.store_dir();
     let recover = |name: &str, options: &[&str]| {
-        let (from, to) = (store.to_str().unwrap(), world.path(name));
+        let (from, to) = (store.to_str().unwrap(), fixture.path(name));
         let command = [
             "recover",
             "--kit",
@@ -172,7 +172,7 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
             "--to",
             to.to_str().unwrap(),
         ];
-        world.cluster.ctl([&command[..], options].concat())
+        fixture.cluster.ctl([&command[..], options].concat())
     };
     let tail = entries(&store.join("tails")).remove(0);
     let mut bytes = fs::read(&tail).unwrap();
@@ -186,7 +186,7 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     let accepted = recover("accepted", &["--accept-loss"]).ok();
     assert!(accepted.stderr.contains("is damaged"), "{accepted:?}");
 
-    // Nor does a hole before the tail.
+    // A gap before the stream tail is not mistaken for the end either.
     bytes[100] ^= 1;
     fs::write(&tail, bytes).unwrap();
     for page in early_pages {
@@ -198,18 +198,18 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
 
 #[test]
 fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
-    let world = start();
-    commit(&world.server, 2);
-    let segment = current_segment(&world.server);
-    // The primary has all of it, so its copy must not be replaced.
-    let _ = world
+    let fixture = start();
+    commit(&fixture.server, 2);
+    let segment = current_segment(&fixture.server);
+    // The primary has the complete segment, so a fetch must not replace its copy.
+    let _ = fixture
         .agent(&["wal", "fetch", &segment, "pg_wal/RECOVERYXLOG"])
         .expect_code(1);
 
-    let mut standby = Server::at(&world.path("standby"), &world.path("standby.socket"));
-    let _ = world.cluster.restore(SOURCE, standby.data()).ok();
+    let mut standby = Server::at(&fixture.path("standby"), &fixture.path("standby.socket"));
+    let _ = fixture.cluster.restore(SOURCE, standby.data()).ok();
     let command = |verb: &str, arguments: &str| {
-        let (program, socket) = (world.path("holdfast-agent"), world.path("agent.sock"));
+        let (program, socket) = (fixture.path("holdfast-agent"), fixture.path("agent.sock"));
         format!(
             "{} wal {verb} --source main --socket {} {arguments}",
             program.display(),
@@ -223,12 +223,12 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     );
     let data = standby.data().to_owned();
     fs::write(data.join("postgresql.auto.conf"), settings).unwrap();
-    // The signal file keeps its owner.
+    // Use a hard link, so that the signal file keeps its owner.
     fs::hard_link(data.join("recovery.signal"), data.join("standby.signal")).unwrap();
     fs::remove_file(data.join("recovery.signal")).unwrap();
     standby.start();
     for row in [3, 4] {
-        commit(&world.server, row);
+        commit(&fixture.server, row);
         wait::until("the standby to replay the row", || {
             (last_row(&standby) == i64::from(row)).then_some(())
         });
@@ -239,27 +239,27 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     });
     standby.stop();
     assert!(
-        !world.kept().contains(&segment),
+        !fixture.kept().contains(&segment),
         "the padded segment was archived"
     );
 
-    // The finished segment takes its place.
-    commit(&world.server, 5);
-    world.server.execute("SELECT pg_switch_wal()");
+    // The primary's finished segment is archived instead.
+    commit(&fixture.server, 5);
+    fixture.server.execute("SELECT pg_switch_wal()");
     wait::until("the segment to be archived", || {
-        world.kept().contains(&segment).then_some(())
+        fixture.kept().contains(&segment).then_some(())
     });
 
     // A server that is promoted inside the next, unfinished segment archives its own timeline.
-    commit(&world.server, 6);
-    let unfinished = current_segment(&world.server);
-    let mut promoted = Server::at(&world.path("promoted"), &world.path("promoted.socket"));
-    let _ = world.cluster.restore(SOURCE, promoted.data()).ok();
-    commit(&world.server, 7);
-    let auto = promoted.data().join("postgresql.auto.conf");
-    let (restored, push) = (fs::read_to_string(&auto).unwrap(), command("push", "%p"));
+    commit(&fixture.server, 6);
+    let unfinished = current_segment(&fixture.server);
+    let mut promoted = Server::at(&fixture.path("promoted"), &fixture.path("promoted.socket"));
+    let _ = fixture.cluster.restore(SOURCE, promoted.data()).ok();
+    commit(&fixture.server, 7);
+    let auto_conf = promoted.data().join("postgresql.auto.conf");
+    let (restored, push) = (fs::read_to_string(&auto_conf).unwrap(), command("push", "%p"));
     fs::write(
-        auto,
+        auto_conf,
         format!("{restored}archive_mode = on\narchive_command = '{push}'\n"),
     )
     .unwrap();
@@ -271,18 +271,18 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     promoted.execute("INSERT INTO rows VALUES (8)");
     let first = promoted.query("SELECT pg_walfile_name(pg_switch_wal())");
     wait::until("the promoted server to archive", || {
-        world.kept().contains(&first).then_some(())
+        fixture.kept().contains(&first).then_some(())
     });
-    assert!(!world.kept().contains(&unfinished));
-    let status = world.cluster.ctl(["status", "-o", "json"]).text();
+    assert!(!fixture.kept().contains(&unfinished));
+    let status = fixture.cluster.ctl(["status", "-o", "json"]).text();
     assert!(!status.contains("journal reset"), "{status}");
-    let rows = world
+    let rows = fixture
         .cluster
         .ctl(["get", "journal", SOURCE, "-o", "json"])
         .ok()
         .rows();
     assert!(rows.iter().all(|row| row["divergent"] == 0), "{rows:?}");
-    let (copy, _) = world.started_copy("copy", &["restore", SOURCE, "--timeline", "1"]);
+    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE, "--timeline", "1"]);
     assert_eq!(last_row(&copy), 7);
 }
 

@@ -49,7 +49,7 @@ pub struct World {
     packs: BTreeMap<&'static str, PathBuf>,
 }
 
-/// An object that is missing from the store, and known to be, until this value is dropped.
+/// An object that was removed from the store and that verification has found missing. Dropping this puts it back.
 pub struct Loss<'w> {
     cluster: &'w Cluster,
     path: PathBuf,
@@ -115,7 +115,7 @@ impl World {
         world
     }
 
-    /// The random data gives each snapshot a pack of its own.
+    /// Writes `version` to every source and backs it up. Random filler gives each snapshot its own pack.
     fn back_up(&mut self, version: &str, seed: u64) {
         let filler = |number| random_bytes(seed + number, 100_000);
         let content = |number| [version.as_bytes(), &filler(number)[..]].concat();
@@ -161,7 +161,7 @@ impl World {
         self.postgres.path(name)
     }
 
-    /// A restore to `dir` or, for a dump into a server, to the database `name`.
+    /// A plan step that restores to `dir` or, for a dump into a server, to the database `name`.
     pub fn step(
         &self,
         kind: Kind,
@@ -194,7 +194,7 @@ impl World {
         step
     }
 
-    /// A restore of another source, which has the directories `empty` and `full`.
+    /// A plan step that restores another source, which has the directories `empty` and `full`.
     pub fn other_step(&self, dir: &Path) -> Value {
         json!({"source": format!("{AGENT}/other"), "agent": AGENT, "to": dir, "strip_prefix": self.path("data/other")})
     }
@@ -222,7 +222,7 @@ impl World {
         }
     }
 
-    /// The version that the target of [`Self::step`] has.
+    /// Reads the version that was restored to the target of [`Self::step`].
     pub fn version(&self, kind: Kind, name: &str, dir: &Path) -> String {
         let start_of = |path: PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap()[..3]).into_owned();
         match kind {

@@ -1,4 +1,5 @@
-//! A drill runs an application on its restored servers and checks the real plan; a recovery is unprotected until it is backed up.
+//! A drill runs an application on its restored servers and checks the real plan. A recovered application is unprotected
+//! until it is backed up.
 
 use super::{assert_clean, drill, files_cluster, status};
 use holdfast_integration::{
@@ -12,7 +13,7 @@ use std::{
     path::Path,
 };
 
-/// The application's account and its ID, and another account. Debian-based systems have both.
+/// The application's account name and UID, and an unrelated account. Debian-based systems have both.
 const USERS: (&str, u32, &str) = ("daemon", 1, "bin");
 /// Each line succeeds only with access to one kind of restored data.
 const READS: [&str; 3] = [
@@ -94,7 +95,7 @@ fn an_application_with_its_own_account_uses_the_restored_files_and_servers() {
     );
 }
 
-/// The agent `web2`, which has the keys of `web1` and may back up what it restores.
+/// Adds the agent `web2`, which has the keys of `web1` and may back up the data that it restores.
 fn add_standby(cluster: &mut Cluster) {
     let _ = cluster
         .ctl("token create web2 --vault web1 --out web2.token".split(' '))

@@ -1,4 +1,4 @@
-//! Checks by TCP, HTTP, HTTPS, SQL and Redis pass only with the expected result.
+//! Tests that a recovery plan's TCP, HTTP, HTTPS, SQL and Redis checks pass only with the expected result.
 
 use super::{AGENT, apply, assert_step, plan};
 use holdfast_integration::harness::{Cluster, Server, http_mock, redis};
@@ -35,13 +35,13 @@ fn checks_pass_only_with_the_expected_result() {
     });
     let ca = cluster.dir().join("ca.pem");
     let https = serve_tls(&ca);
-    let sql = |query: &str, more: &str| {
+    let sql = |query: &str, extra: &str| {
         format!(
-            "postgres = {:?}\nquery = {query:?}\n{more}",
+            "postgres = {:?}\nquery = {query:?}\n{extra}",
             postgres.connection()
         )
     };
-    let key = |more: &str| format!("redis = {:?}\n{more}", redis.url);
+    let key = |extra: &str| format!("redis = {:?}\n{extra}", redis.url);
     let passing = [
         format!("tcp = '127.0.0.1:{}'", redis.port),
         format!("http = 'http://127.0.0.1:{http}/starting'\ncontains = 'ready'"),
@@ -101,12 +101,13 @@ fn checks_pass_only_with_the_expected_result() {
     assert_eq!(
         postgres.query("SELECT is_called FROM numbers"),
         "f",
-        "a check wrote"
+        "a check modified the database"
     );
     assert!(!run.to_string().contains("SECRET"), "{run:#}");
 }
 
-/// Answers every request over TLS, with a self-signed certificate that it writes to `certificate`.
+/// Starts an HTTPS server that answers every request, and returns its port. Its self-signed certificate is written to
+/// `certificate`.
 fn serve_tls(certificate: &Path) -> u16 {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     fs::write(certificate, issued.cert.pem()).unwrap();

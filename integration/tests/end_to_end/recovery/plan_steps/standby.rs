@@ -1,4 +1,5 @@
-//! A plan builds streaming standbys, `status` shows their lag, and promotion respects the old primary.
+//! Tests the standby steps of recovery plans: a plan builds streaming standbys, `status` shows their lag, and promotion
+//! takes the state of the old primary into account.
 
 use super::{apply, assert_findings, assert_step, plan};
 use holdfast_integration::{
@@ -19,21 +20,21 @@ const COUNT: &str = "SELECT count(*) FROM orders";
 
 #[test]
 fn a_standby_is_built_monitored_and_promoted() {
-    let mut world = Archiving::start("");
-    Server::make_dir(&world.path("restores"));
+    let mut fixture = Archiving::start("");
+    Server::make_dir(&fixture.path("restores"));
     let server = |name: &str| {
         Server::at(
-            &world.path(&format!("restores/{name}")),
-            &world.path(&format!("{name}.socket")),
+            &fixture.path(&format!("restores/{name}")),
+            &fixture.path(&format!("{name}.socket")),
         )
     };
     let (mut standby, forced) = (server("standby").adopt(), server("forced").adopt());
-    world.server.execute("CREATE TABLE orders AS SELECT 1 AS id");
-    let _ = world.cluster.backup(SOURCE).ok();
-    world.server.execute("INSERT INTO orders VALUES (2)");
-    world.archive_all();
-    join(&mut world, &[("standby", &standby), ("forced", &forced)]);
-    let (cluster, primary) = (&world.cluster, &world.server);
+    fixture.server.execute("CREATE TABLE orders AS SELECT 1 AS id");
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    fixture.server.execute("INSERT INTO orders VALUES (2)");
+    fixture.archive_all();
+    join(&mut fixture, &[("standby", &standby), ("forced", &forced)]);
+    let (cluster, primary) = (&fixture.cluster, &fixture.server);
     let build =
         |name: &str| format!("{{name: {name}, standby: {{agent: db2, name: {name}, source: db1/main}}}}");
     apply(
@@ -92,21 +93,21 @@ fn a_standby_is_built_monitored_and_promoted() {
     assert_step(&run, "a", "failed", "still streams");
     assert_step(&run, "b", "failed", "a standby of a running server");
     assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
-    promote_stale(&world, &forced);
+    promote_stale(&fixture, &forced);
     wait::until("the warning about two primaries", || {
         let status = cluster.ctl(["status", "-o", "json"]).text();
         status
             .contains("its old primary still accepts writes")
             .then_some(())
     });
-    fork_archive(&world, &forced, &standby);
+    fork_archive(&fixture, &forced, &standby);
 
     let before = primary.query("SELECT date_trunc('second', clock_timestamp())");
     primary.execute("INSERT INTO orders VALUES (4)");
     wait::until("the last row to arrive", || {
         (standby.number(COUNT) == 4).then_some(())
     });
-    world.server.stop();
+    fixture.server.stop();
     let stopped = standby.query("SELECT clock_timestamp()");
     wait_for_status(cluster, |row| {
         row["state"] == "disconnected" && row["lag_bytes"].is_null()
@@ -121,7 +122,7 @@ fn a_standby_is_built_monitored_and_promoted() {
     let point = assert_step(&run, "promote", "succeeded", "promoted")["recovery_point"]
         .as_str()
         .unwrap();
-    // The controller may move it back by its uncertainty about the host's clock.
+    // The controller may move the recovery point back by its uncertainty about the host's clock.
     let is_plausible = format!(
         "SELECT '{point}'::timestamptz BETWEEN '{before}'::timestamptz - interval '1 min' AND '{stopped}'"
     );
@@ -141,17 +142,18 @@ fn a_standby_is_built_monitored_and_promoted() {
     assert_eq!(standby.number(COUNT), 5);
 }
 
-/// A standby that lacks archived commits, or whose commits would hang, is promoted only by force, and only once.
-fn promote_stale(world: &Archiving, stale: &Server) {
-    let cluster = &world.cluster;
+/// Checks that a standby that lacks archived commits, or whose commits would hang, is promoted only by force, and only
+/// once.
+fn promote_stale(fixture: &Archiving, stale: &Server) {
+    let cluster = &fixture.cluster;
     stale.execute("ALTER SYSTEM SET primary_conninfo = ''");
     stale.execute("ALTER SYSTEM SET synchronous_standby_names = 'absent'");
     stale.execute("SELECT pg_reload_conf()");
     wait::until("streaming to stop", || {
-        (world.server.number("SELECT count(*) FROM pg_stat_replication") == 1).then_some(())
+        (fixture.server.number("SELECT count(*) FROM pg_stat_replication") == 1).then_some(())
     });
-    world.server.execute("UPDATE orders SET id = id");
-    world.archive_all();
+    fixture.server.execute("UPDATE orders SET id = id");
+    fixture.archive_all();
     let obstacles = [
         "commits that the standby lacks",
         "synchronous_standby_names is set",
@@ -184,9 +186,9 @@ fn promote_stale(world: &Archiving, stale: &Server) {
 }
 
 /// Archives the timeline of `promoted` while the primary continues, which affects restores and the remaining standby.
-fn fork_archive(world: &Archiving, promoted: &Server, standby: &Server) {
+fn fork_archive(fixture: &Archiving, promoted: &Server, standby: &Server) {
     const HISTORY: &str = "00000002.history";
-    let cluster = &world.cluster;
+    let cluster = &fixture.cluster;
     let copy = |name: &str, to: &Server| {
         let [from, to] = [promoted, to].map(|server| server.data().join("pg_wal").join(name));
         let owner = fs::metadata(&from).unwrap();
@@ -196,21 +198,21 @@ fn fork_archive(world: &Archiving, promoted: &Server, standby: &Server) {
     promoted.execute("ALTER SYSTEM SET wal_keep_size = '1GB'");
     promoted.execute("SELECT pg_reload_conf()");
     let segment = promoted.query("SELECT pg_walfile_name(pg_switch_wal())");
-    let status = world.server.data().join("pg_wal/archive_status");
+    let status = fixture.server.data().join("pg_wal/archive_status");
     for name in [HISTORY, &segment] {
-        copy(name, &world.server);
-        world.server.execute(&format!(
+        copy(name, &fixture.server);
+        fixture.server.execute(&format!(
             "COPY (SELECT WHERE false) TO '{}/{name}.ready'",
             status.display()
         ));
     }
-    world.archive_all();
-    world.wait_archived(&segment);
-    world.server.execute("UPDATE orders SET id = id");
-    world.archive_all();
+    fixture.archive_all();
+    fixture.wait_archived(&segment);
+    fixture.server.execute("UPDATE orders SET id = id");
+    fixture.archive_all();
 
     let restore = |name: &str, options: &str| {
-        let to = world.path("restores/forked");
+        let to = fixture.path("restores/forked");
         let step = format!("{{name: db, restore: {{source: db1/main, agent: db2, to: {to:?}{options}}}}}");
         apply(cluster, name, &step);
     };
@@ -226,43 +228,43 @@ fn fork_archive(world: &Archiving, promoted: &Server, standby: &Server) {
         "succeeded",
         "restored",
     );
-    assert!(!world.path("restores/forked/pg_wal").join(&segment).exists());
+    assert!(!fixture.path("restores/forked/pg_wal").join(&segment).exists());
 
     assert_findings(
         &plan(cluster, &["check", "promote"]),
         &["has archived timeline 2"],
     );
-    // A standby that is built after the fork has this file, and takes the next number.
+    // A standby built after the fork has this history file, and so chooses the next timeline number.
     copy(HISTORY, standby);
 }
 
 /// Starts an agent in the source's vault with a section for each standby.
-fn join(world: &mut Archiving, standbys: &[(&str, &Server)]) {
-    let token = world.cluster.dir().join("db2.token");
+fn join(fixture: &mut Archiving, standbys: &[(&str, &Server)]) {
+    let token = fixture.cluster.dir().join("db2.token");
     let out = token.to_str().unwrap();
-    let _ = world
+    let _ = fixture
         .cluster
         .ctl(["token", "create", HOST, "--vault", AGENT, "--out", out])
         .ok();
-    world.cluster.rejoin_agent(HOST, &token, &[]);
-    let path = world.cluster.agent(HOST).config.clone();
+    fixture.cluster.rejoin_agent(HOST, &token, &[]);
+    let path = fixture.cluster.agent(HOST).config.clone();
     let mut config: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
     config.insert(
         "restore_targets".into(),
-        vec![world.path("restores").to_str().unwrap()].into(),
+        vec![fixture.path("restores").to_str().unwrap()].into(),
     );
     let mut text = toml::to_string(&config).unwrap();
     for (name, server) in standbys {
         text += &format!(
             "[standby.{name}]\nsource = {SOURCE:?}\ndata_dir = {:?}\nprimary = {:?}\nconnection = {:?}\noptions = {:?}\n",
             server.data(),
-            world.server.connection(),
+            fixture.server.connection(),
             server.connection(),
             format!("{} -c archive_mode=off", server.options()),
         );
     }
     let (first, second) = (standbys[0].1, standbys[1].1);
-    let nowhere = format!("host={}", world.path("nowhere").display());
+    let nowhere = format!("host={}", fixture.path("nowhere").display());
     for (name, server, primary) in [
         ("mistyped", first, &nowhere),
         ("orphaned", second, &nowhere),
@@ -275,8 +277,8 @@ fn join(world: &mut Archiving, standbys: &[(&str, &Server)]) {
         );
     }
     fs::write(path, text).unwrap();
-    world.cluster.start_agent(HOST, None);
-    world.cluster.wait_connected(HOST);
+    fixture.cluster.start_agent(HOST, None);
+    fixture.cluster.wait_connected(HOST);
 }
 
 fn wait_for_status(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) {

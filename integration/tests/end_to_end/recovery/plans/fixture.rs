@@ -1,4 +1,5 @@
-//! An application whose commands, check and notification write to a log, and wait while a test holds them.
+//! A mock application for recovery plan tests. Its commands, check and notification write to a log, and block while a
+//! test holds them.
 
 use holdfast_integration::{
     harness::{Cluster, Options, Output, http_mock},
@@ -19,7 +20,7 @@ pub(crate) struct App {
     pub(crate) cluster: Cluster,
 }
 
-/// A step in the JSON of a run.
+/// Finds the step `name` in the JSON report of a run.
 pub(crate) fn step<'r>(run: &'r Value, name: &str) -> &'r Value {
     let mut steps = run["steps"].as_array().unwrap().iter();
     steps
@@ -27,7 +28,7 @@ pub(crate) fn step<'r>(run: &'r Value, name: &str) -> &'r Value {
         .unwrap_or_else(|| panic!("no step {name} in {run}"))
 }
 
-/// A command that logs its name and then waits while it is held, as a TOML array.
+/// Returns a command, as a TOML array, that logs its name and then blocks while it is held.
 fn logged(dir: &Path, name: &str) -> String {
     let script = format!(
         "cat >/dev/null; echo {name} >>{dir}/log; while [ -e {dir}/hold-{name} ]; do sleep 0.05; done; [ {name} != fail ]",
@@ -36,7 +37,7 @@ fn logged(dir: &Path, name: &str) -> String {
     format!("['/bin/sh', '-c', '{script}']")
 }
 
-/// Gives a controller that is not running the channel `ops`.
+/// Adds the notification channel `ops` to the configuration of a stopped controller.
 pub(crate) fn add_channel(cluster: &Cluster, config: &Path) {
     let (text, program) = (
         fs::read_to_string(config).unwrap(),
@@ -149,7 +150,7 @@ steps:
         });
     }
 
-    /// The current run, unless the cluster cannot answer.
+    /// The current run, or `None` if the cluster cannot answer.
     pub(crate) fn run(&self) -> Option<Value> {
         let output = self.ctl("plan show shop -o json");
         (output.code == 0).then(|| output.json())

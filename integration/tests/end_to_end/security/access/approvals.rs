@@ -81,12 +81,12 @@ fn less_protection_needs_approval(cluster: &Cluster) {
 /// Follows the runbook for a stolen administrator directory.
 fn the_kit_revokes_an_administrator(cluster: &Cluster, renew: &str) {
     let users = admin(cluster, "user list -o json").ok().rows();
-    let of_kit: Vec<_> = users
+    let created_by_kit: Vec<_> = users
         .iter()
         .filter(|user| user["created_by"] == "recovery-kit")
         .collect();
     assert!(
-        of_kit.len() == 2 && of_kit.iter().any(|user| user["name"] == "rescue"),
+        created_by_kit.len() == 2 && created_by_kit.iter().any(|user| user["name"] == "rescue"),
         "{users:?}"
     );
     let refused = admin(cluster, "user revoke rescue").expect_code(2);
@@ -186,9 +186,9 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     );
     let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
     assert_ne!(requested(admin(cluster, &format!("{restore} --in-place"))), id);
-    let of_operator = requested(as_user(cluster, "own-operator", &restore));
+    let operator_request = requested(as_user(cluster, "own-operator", &restore));
     let listed = as_user(cluster, "own-operator", "approve -o name").ok().text();
-    assert_eq!(listed.trim(), of_operator);
+    assert_eq!(listed.trim(), operator_request);
     let _ = admin(cluster, &restore).ok();
     let again = requested(admin(cluster, &restore));
     let _ = as_user(cluster, "bob", &format!("approve {again} --reject")).ok();
@@ -197,16 +197,17 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     approved(cluster, "gc --ignore-undo-period");
     requested(admin(cluster, "gc --ignore-undo-period"));
 
-    // Neither directly, nor through a new user, nor for that user.
+    // Nobody can approve their own request: not directly, and not through a user that they created. Nor can they
+    // approve that user's requests.
     approved(cluster, "user create puppet --role admin --out puppet");
     let own = requested(admin(cluster, "approve --disable"));
     let refused = admin(cluster, &format!("approve {own} --yes")).expect_code(DENIED);
     assert!(refused.stderr.contains("your own request"), "{}", refused.stderr);
     let _ = as_user(cluster, "puppet", &format!("approve {own} --yes")).expect_code(DENIED);
-    let of_puppet = requested(as_user(cluster, "puppet", "approve --disable"));
-    let _ = admin(cluster, &format!("approve {of_puppet} --yes")).expect_code(DENIED);
+    let puppet_request = requested(as_user(cluster, "puppet", "approve --disable"));
+    let _ = admin(cluster, &format!("approve {puppet_request} --yes")).expect_code(DENIED);
 
-    // The way out when the second person is gone.
+    // The recovery kit can replace a second administrator who is no longer available.
     let renew = format!(
         "admin renew --kit kit.txt --address {} --admin rescue",
         cluster.address()

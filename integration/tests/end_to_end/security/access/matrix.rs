@@ -23,6 +23,7 @@ pub(super) const LIMITED: &str = "Status ListAgents ListApprovals ListJobs ListJ
     RunClusterRestore RunRestore RunTestRestore AcceptChange DeleteSnapshot DeleteSource GiveUpTail HoldSnapshot \
     PutSource ResetJournal UndeleteSnapshot";
 
+/// Whether the documented roles allow this call.
 fn is_expected(role: &str, is_limited: bool, service: &str, method: &str) -> bool {
     let within = |list: &str| list.split(' ').any(|name| name == method);
     match (service, role) {

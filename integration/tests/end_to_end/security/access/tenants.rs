@@ -10,7 +10,7 @@ use holdfast_proto::v1::{
 use std::collections::BTreeSet;
 use tonic::Code;
 
-/// What a request can name.
+/// The objects of one vault that a request can refer to.
 struct Target {
     agent: &'static str,
     snapshot: SnapshotId,

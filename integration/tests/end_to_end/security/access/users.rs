@@ -1,4 +1,4 @@
-//! Users' directories, their keys, and the end of their access.
+//! Users' configuration directories and keys, and the revocation and expiry of their access.
 
 use super::{DENIED, FOREIGN, OWN, admin, as_user, assert_stream_ends, create_user};
 use holdfast_integration::harness::{Cluster, entries, restored_root};
@@ -89,7 +89,7 @@ pub(super) fn revoked_and_expired_users_stay_out(cluster: &mut Cluster) {
     let refused = as_user(cluster, "all-viewer", "status").expect_code(DENIED);
     assert!(refused.stderr.contains("revoked"), "{}", refused.stderr);
 
-    // The catalog returns to a state before the revocation. `doctor` waits for the catalog's copy.
+    // Roll the catalog back to before the revocation. `doctor` waits for the catalog backup.
     let _ = cluster.ctl(["doctor"]);
     cluster.stop_controller();
     fs::remove_dir_all(&state).unwrap();
@@ -116,7 +116,7 @@ pub(super) fn revoked_and_expired_users_stay_out(cluster: &mut Cluster) {
     let brief = users.iter().find(|user| user["name"] == "brief").unwrap();
     assert_eq!(brief["state"], "expired");
 
-    // The controller keeps its identity, but its catalog is rebuilt from the copy in the store.
+    // The controller keeps its identity, but its catalog is rebuilt from the catalog backup.
     cluster.stop_controller();
     fs::remove_dir_all(&state).unwrap();
     cluster.start_controller(None);

@@ -71,8 +71,8 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
     );
     assert!(status(&cluster).contains("post-hook"), "{}", status(&cluster));
 
-    let waits = "sleep 600 & echo $! > pid; wait";
-    set_hooks(waits, "true");
+    let blocking_script = "sleep 600 & echo $! > pid; wait";
+    set_hooks(blocking_script, "true");
     let job = cluster.start_backup(SOURCE);
     let pid = wait_for_pid(&dir.join("pid"));
     let _ = cluster.ctl(["job", "cancel", &job]).ok();
@@ -119,7 +119,7 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
 fn the_post_hook_runs_within_a_limit_without_the_controller() {
     let mut cluster = Cluster::start();
     let dir = cluster.dir().to_owned();
-    let waits =
+    let blocking_script =
         |name| format!("echo $$ > DIR/{name}.pid; until test -e DIR/go; do sleep 0.1; done; echo data");
     let post = |name| format!("[hooks.{name}]\npost = 'echo $HOLDFAST_RESULT > DIR/{name}.result'");
     let sections = [
@@ -129,12 +129,12 @@ fn the_post_hook_runs_within_a_limit_without_the_controller() {
         ),
         format!(
             "[command.upload]\nbackup = '{}'\ntimeout = '8s'\n{}",
-            waits("upload"),
+            blocking_script("upload"),
             post("upload")
         ),
         format!(
             "[command.outage]\nbackup = '{}'\n{}\npre = 'true'\ntimeout = '3s'",
-            waits("outage"),
+            blocking_script("outage"),
             post("outage")
         ),
     ];

@@ -1,4 +1,4 @@
-//! The contract for local Git repositories.
+//! The source contract for local Git repositories.
 
 use super::Fixture;
 use holdfast_integration::{
@@ -37,12 +37,12 @@ impl Fixture for Repositories {
         self.digest_of(&self.root)
     }
 
-    /// The root is empty, as if its disk were not mounted.
+    /// Backs up an empty root, as if its disk were not mounted.
     fn back_up_truncated(&self, cluster: &Cluster) -> Output {
-        let (app, away) = (self.root.join("app"), cluster.dir().join("away"));
-        rustix::fs::rename(&app, &away).unwrap();
+        let (app, moved) = (self.root.join("app"), cluster.dir().join("away"));
+        rustix::fs::rename(&app, &moved).unwrap();
         let output = cluster.backup(SOURCE);
-        rustix::fs::rename(&away, &app).unwrap();
+        rustix::fs::rename(&moved, &app).unwrap();
         output
     }
 

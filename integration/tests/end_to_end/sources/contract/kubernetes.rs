@@ -91,7 +91,7 @@ impl Fixture for Objects {
     }
 }
 
-/// Returns the port of a relay that closes each connection before the list of ConfigMaps has passed.
+/// Starts a TCP relay that closes each connection before the full list of ConfigMaps is transferred. Returns its port.
 fn truncating_relay(port: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let relay_port = listener.local_addr().unwrap().port();

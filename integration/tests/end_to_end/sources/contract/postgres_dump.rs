@@ -52,7 +52,7 @@ impl Fixture for Dump {
 
     fn digest_of(&self, dir: &Path) -> String {
         self.server.execute("CREATE DATABASE restored");
-        // The server's user cannot read the file, so the archive is copied to where it can.
+        // The server's user cannot read the restored file, so copy it to a directory that it can read.
         let copy = self.base.path().join("archive");
         let mut archive = File::open(dir.join("postgres-dump/postgres.dump")).unwrap();
         std::io::copy(&mut archive, &mut File::create(&copy).unwrap()).unwrap();

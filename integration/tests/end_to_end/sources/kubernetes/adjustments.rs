@@ -1,4 +1,4 @@
-//! Objects that a real API server refuses, changes or deletes if they are created as they were saved.
+//! Restores objects that a real API server would refuse, change or delete if they were created exactly as saved.
 
 use super::{
     SECRET, SOURCE, add_agent, apply_source, assert_no_leak, assert_prints, ctl, helm::DEFINITION, restore,
@@ -136,7 +136,7 @@ fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
     new.wait_for_field("-n shop pvc data", "/status/phase", |phase| phase == "Bound");
     assert_prints(restore(cluster, "--existing fail"), 11, &["already exists"]);
 
-    // A copy beside the original meets its webhook, its ports and its volume.
+    // A copy in another namespace conflicts with the original's webhook, node ports and volume.
     let copy = "--namespace shop --map-namespace shop=copy";
     let reports = [
         "copy/configmaps/child",

@@ -1,4 +1,4 @@
-//! Paging and failures of lists, against a mock that provokes them deterministically.
+//! Paging and failures of Kubernetes list requests, tested against a mock that provokes them deterministically.
 
 use super::{SECRET, SOURCE, add_agent, apply_source, assert_no_leak, assert_prints, ctl};
 use holdfast_integration::harness::{

@@ -19,7 +19,7 @@ const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/shop/deployments/web";
 
 #[derive(Default)]
 struct Api {
-    /// By URL.
+    /// The stored objects by URL.
     objects: BTreeMap<String, Value>,
     refuses_deployments: bool,
 }

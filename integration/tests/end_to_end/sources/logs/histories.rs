@@ -1,6 +1,6 @@
-//! The tracker against seeded histories of many logs, preallocated files, journal vacuums and agent kills.
+//! Tests the log tracker against seeded histories of many logs, preallocated files, journal vacuums and agent kills.
 //!
-//! Unlike `model`, nothing changes during a round, but each missing line must be covered by a gap of its own log.
+//! Unlike in `model`, nothing changes during a round, but each missing line must be covered by a gap in its own log.
 
 use holdfast_integration::seed::{self, Rng};
 use holdfast_logs::{
@@ -129,7 +129,7 @@ fn run(seed: u64, totals: &mut Totals) {
 
 #[derive(Clone, Default)]
 struct Inode {
-    /// Decompressed, including the padding.
+    /// The decompressed content, including the padding.
     data: Vec<u8>,
     len: usize,
     is_compressed: bool,
@@ -141,14 +141,14 @@ struct Inode {
 enum Writer {
     Appends,
     Preallocates,
-    /// Preallocates, and its writes do not change the file's times.
+    /// Preallocates and writes through a memory map, which does not change the file's times.
     Maps,
 }
 
 struct Log {
     path: String,
     writer: Writer,
-    /// The current file first.
+    /// Indexes of the log's inodes, the current file first.
     files: Vec<usize>,
     deletes: bool,
     written_at: Vec<u64>,
@@ -316,10 +316,11 @@ struct Entry {
     line: usize,
 }
 
-/// journald before version 254, and a `journalctl` that delivers only entries that are newer than the last one.
+/// Simulates journald before version 254, and a `journalctl` that delivers only entries that are newer than the last
+/// one.
 #[derive(Default)]
 struct Journal {
-    /// By their time.
+    /// The entries by time.
     entries: BTreeMap<u64, Entry>,
     /// The last local number and the last remote one.
     counters: [u64; 2],
@@ -353,7 +354,7 @@ impl Journal {
         self.write(origin, now, rng.below(3));
     }
 
-    /// A remote entry is older than the last `delay` others.
+    /// Appends an entry. A remote entry is dated before the last `delay` others.
     fn write(&mut self, origin: usize, now: u64, delay: u64) {
         let line = self.written_at.len();
         self.written_at.push(now);
@@ -379,7 +380,7 @@ impl Journal {
         JournalHeader::parse(&bytes)
     }
 
-    /// Makes the calls of the agent's follower for at most `count` entries.
+    /// Reads at most `count` entries, calling the tracker as the agent's follower does.
     fn read(&mut self, tracker: &mut Tracker, count: usize, round: &mut Round) {
         let headers = Vec::from_iter(self.remote_header());
         if !std::mem::replace(&mut self.is_running, true) {

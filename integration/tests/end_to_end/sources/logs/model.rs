@@ -1,6 +1,6 @@
-//! The tracker against a seeded model of a writer, logrotate and agent restarts.
+//! Tests the log tracker against a seeded model of a writer, logrotate and agent restarts.
 //!
-//! The writer and the rotation also advance between any two of the tracker's reads.
+//! The writer and the rotation can also advance between any two of the tracker's reads.
 
 use holdfast_integration::seed::{self, Rng};
 use holdfast_logs::{
@@ -18,7 +18,7 @@ const ROUNDS: usize = 40;
 #[derive(Debug, Clone, Copy)]
 struct Setup {
     is_copytruncate: bool,
-    /// The rotation number that is compressed, or 0.
+    /// The rotation number from which files are compressed, or 0 for no compression.
     compress_at: usize,
     /// Only three rotated files are kept.
     deletes: bool,
@@ -34,7 +34,7 @@ struct Setup {
 #[derive(Default)]
 struct Inode {
     number: u64,
-    /// Decompressed.
+    /// The decompressed content.
     data: Vec<u8>,
     is_unfinished: bool,
     modified: i64,
@@ -42,7 +42,7 @@ struct Inode {
 }
 
 impl Inode {
-    /// Includes the padding.
+    /// The file's size, including preallocated padding.
     fn size(&self, setup: Setup) -> usize {
         if setup.preallocates && !self.is_unfinished && !self.data.is_empty() {
             (self.data.len() + 4).next_multiple_of(2048)
@@ -56,12 +56,13 @@ enum Step {
     Rename(String, String),
     Delete(String),
     Create(String),
-    /// Copies or compresses part of a file, and is repeated until it reaches the end.
+    /// Copies or compresses part of a file. The step is repeated until the whole file is copied.
     Copy(String, String),
     Truncate,
     Reopen,
 }
 
+/// A simulated log directory with a writer and logrotate.
 struct World {
     setup: Setup,
     rng: Rng,
@@ -79,17 +80,21 @@ struct World {
     lines: usize,
     rotations: usize,
     is_quiet: bool,
-    /// What the tracker saw and stored, for the message of a failure.
+    /// The files that the tracker saw and the data that it stored, for failure messages.
     history: Vec<String>,
 }
 
 #[test]
 fn every_line_is_stored_once_or_a_gap_is_recorded() {
-    let is_chosen = seed::long() || std::env::var_os("HOLDFAST_SEED").is_some();
-    let first = if is_chosen { seed::of_run("log model") } else { 0 };
+    let use_run_seed = seed::long() || std::env::var_os("HOLDFAST_SEED").is_some();
+    let first_seed = if use_run_seed {
+        seed::of_run("log model")
+    } else {
+        0
+    };
     let (mut rotations, mut losses) = (0, 0);
     for case in 0..seed::count(300, 10_000) as u64 {
-        let (rotated, lost) = run(first + case);
+        let (rotated, lost) = run(first_seed + case);
         rotations += rotated;
         losses += usize::from(lost);
     }
@@ -99,45 +104,46 @@ fn every_line_is_stored_once_or_a_gap_is_recorded() {
 
 #[test]
 fn rare_histories_store_every_line_once() {
-    // A deleted file beside its compressed copy (three cases), a write after the listing, and a refilled file.
+    // Regression seeds: a deleted file next to its compressed copy (three cases), a write after the listing, and a
+    // refilled file.
     for seed in [347_212, 351_573, 352_645, 347_407, 354_200] {
         run(59_015_235_000_000 + seed);
     }
 }
 
-/// Returns the number of rotations, and whether lines were lost.
+/// Runs one seeded case. Returns the number of rotations, and whether lines were lost.
 fn run(seed: u64) -> (usize, bool) {
-    let mut world = World::new(seed);
-    let setup = world.setup;
+    let mut simulation = World::new(seed);
+    let setup = simulation.setup;
     let mut tracker = Tracker::default();
-    let mut stored = vec![world.round(&mut tracker)];
-    world.is_quiet = false;
+    let mut stored = vec![simulation.round(&mut tracker)];
+    simulation.is_quiet = false;
     for _ in 0..ROUNDS {
-        if world.rng.chance(0.15) {
-            // The last records had not become durable.
-            let kept = stored.len().saturating_sub(world.rng.index(3)).max(1);
+        if simulation.rng.chance(0.15) {
+            // Simulate an agent restart in which the last records had not become durable.
+            let kept = stored.len().saturating_sub(simulation.rng.index(3)).max(1);
             stored.truncate(kept);
-            world.held.clear();
-            world.history.push(format!("restart after round {kept}"));
-            tracker = Tracker::resume(&stored[kept - 1].1, world.now).unwrap();
-            world.run_steps(200);
+            simulation.held.clear();
+            simulation.history.push(format!("restart after round {kept}"));
+            tracker = Tracker::resume(&stored[kept - 1].1, simulation.now).unwrap();
+            simulation.run_steps(200);
         }
-        world.run_steps(10);
-        let may_stall = matches!(world.steps.front(), None | Some(Step::Copy(..)));
-        world.now += if may_stall && world.rng.chance(0.05) {
+        simulation.run_steps(10);
+        let may_stall = matches!(simulation.steps.front(), None | Some(Step::Copy(..)));
+        simulation.now += if may_stall && simulation.rng.chance(0.05) {
             61_000
         } else {
             500
         };
-        stored.push(world.round(&mut tracker));
+        stored.push(simulation.round(&mut tracker));
     }
-    while !world.steps.is_empty() || !world.unwritten.is_empty() {
-        world.step();
+    while !simulation.steps.is_empty() || !simulation.unwritten.is_empty() {
+        simulation.step();
     }
-    world.is_quiet = true;
+    simulation.is_quiet = true;
     for pause in [500, 500, 500, 61_000, 500, 500, 61_000, 500, 500] {
-        world.now += pause;
-        stored.push(world.round(&mut tracker));
+        simulation.now += pause;
+        stored.push(simulation.round(&mut tracker));
     }
 
     let (mut data, mut gaps) = (Vec::new(), BTreeSet::new());
@@ -152,24 +158,24 @@ fn run(seed: u64) -> (usize, bool) {
     }
     let case = format!(
         "HOLDFAST_SEED={seed} {setup:?} {gaps:?}\n{}",
-        world.history.join("\n")
+        simulation.history.join("\n")
     );
     let mut seen = BTreeSet::new();
     for number in numbers(&data, &case) {
         assert!(seen.insert(number), "line {number} was stored twice: {case}");
     }
-    for inode in world.names.values() {
-        for number in numbers(&world.inodes[*inode].data, &case) {
+    for inode in simulation.names.values() {
+        for number in numbers(&simulation.inodes[*inode].data, &case) {
             assert!(
                 seen.contains(&number),
                 "line {number} is on disk but not stored: {case}"
             );
         }
     }
-    let has_lost = seen.len() < world.lines;
+    let has_lost = seen.len() < simulation.lines;
     let has_gap = gaps.iter().any(|reason| reason.is_loss());
     let has_truncation = setup.is_copytruncate && gaps.contains(&GapReason::Truncated);
-    // What is written to a deleted file while the agent is stopped leaves no trace.
+    // Lines written to a deleted file while the agent is stopped leave no trace, so that loss cannot be detected.
     assert!(
         !has_lost || has_gap || has_truncation || setup.reopens_late,
         "silent loss: {case}"
@@ -178,8 +184,8 @@ fn run(seed: u64) -> (usize, bool) {
         !has_gap || setup.deletes || setup.reopens_late,
         "false alarm: {case}"
     );
-    assert!(world.held.len() <= 1, "files stay open: {case}");
-    (world.rotations, has_lost)
+    assert!(simulation.held.len() <= 1, "files stay open: {case}");
+    (simulation.rotations, has_lost)
 }
 
 fn numbers(data: &[u8], case: &str) -> Vec<usize> {
@@ -210,7 +216,7 @@ impl World {
             preallocates: seed.is_multiple_of(4),
             banner: if deletes { 0 } else { [0, 20, 1500][rng.index(3)] },
         };
-        let mut world = Self {
+        let mut simulation = Self {
             setup,
             rng,
             now: 1_000_000,
@@ -227,12 +233,12 @@ impl World {
             is_quiet: true,
             history: Vec::new(),
         };
-        world.create(LOG.into());
-        world.write();
-        world
+        simulation.create(LOG.into());
+        simulation.write();
+        simulation
     }
 
-    /// Returns the record and the cursor of one round.
+    /// Advances the tracker by one round. Returns the round's record and the new cursor.
     fn round(&mut self, tracker: &mut Tracker) -> (Vec<u8>, Vec<u8>) {
         self.listed = self.names.clone();
         let named = self.names.iter().map(|(name, inode)| {
@@ -290,8 +296,8 @@ impl World {
         self.names.values().any(|named| *named == inode)
     }
 
-    fn run_steps(&mut self, most: usize) {
-        for _ in 0..self.rng.index(most + 1) {
+    fn run_steps(&mut self, max_steps: usize) {
+        for _ in 0..self.rng.index(max_steps + 1) {
             self.step();
         }
     }
@@ -370,7 +376,7 @@ impl World {
         self.names.insert(name, index);
     }
 
-    /// Returns whether the copy is complete.
+    /// Copies all or a random part of the remaining data. Returns whether the copy is complete.
     fn copy(&mut self, from: usize, to: usize, is_compressed: bool) -> bool {
         let mut rest = self.inodes[from].data[self.inodes[to].data.len()..].to_vec();
         let (is_last, modified) = (self.rng.chance(0.5), self.inodes[from].modified);
@@ -385,7 +391,7 @@ impl World {
         is_last
     }
 
-    /// The steps of logrotate, in its order.
+    /// Queues the steps of one rotation, in the order in which logrotate performs them.
     fn plan_rotation(&mut self) {
         let setup = self.setup;
         let is_compressed = |number: usize| setup.compress_at > 0 && number >= setup.compress_at;

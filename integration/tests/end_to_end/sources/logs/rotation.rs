@@ -1,4 +1,4 @@
-//! Numbered lines pass through the real logrotate while the agent is killed.
+//! Tests that numbered log lines survive the real logrotate while the agent is killed repeatedly.
 
 use super::{AGENT, append, apply, logs, shell, start};
 use holdfast_integration::{
@@ -25,7 +25,7 @@ const LOGS: [(&str, &str); 4] = [
     ),
     ("date", "create\ncompress\ndateext\ndateformat -%Y%m%d-%s"),
 ];
-/// The writes of one phase.
+/// Number of writes in one phase.
 const BATCHES: usize = 60;
 
 #[test]
@@ -59,7 +59,7 @@ fn every_line_comes_back_once_through_rotations_and_kills() {
             for _ in 0..2 {
                 wait::pause_for(Duration::from_millis(rng.below(300)));
                 shell(&dir, "logrotate -f -s state rename.conf copy.conf zstd.conf");
-                // A dated name can be used once a second.
+                // Dated file names have a resolution of one second, so rotate at most once a second.
                 if dated_at.elapsed() > Duration::from_millis(1100) {
                     shell(&dir, "logrotate -f -s state date.conf");
                     dated_at = Instant::now();
@@ -71,7 +71,7 @@ fn every_line_comes_back_once_through_rotations_and_kills() {
         });
         if phase % 2 == 1 {
             cluster.start_agent(AGENT, None);
-            // Otherwise, the next kill may come while the agent catches up.
+            // Wait only every other time, so that the next kill can hit an agent that is still catching up.
             if phase % 4 == 1 {
                 catch_up(&cluster, &dir, &format!("phase {phase}"));
             }
@@ -119,7 +119,7 @@ fn write(dir: &Path, numbers: Range<usize>) {
     }
 }
 
-/// Waits until a new line of every log is stored.
+/// Appends a marker line to every log and waits until all markers are stored.
 fn catch_up(cluster: &Cluster, dir: &Path, label: &str) {
     let (mark, began) = (format!("mark {label}\n"), Instant::now());
     for (name, _) in LOGS {
@@ -131,7 +131,7 @@ fn catch_up(cluster: &Cluster, dir: &Path, label: &str) {
     });
 }
 
-/// The numbers in a text. copytruncate can cut a line, so this does not rely on line breaks.
+/// Extracts the line numbers from `text`. copytruncate can cut a line, so this does not rely on line breaks.
 fn numbers(text: &str) -> Vec<usize> {
     let parts = text.split('<');
     parts

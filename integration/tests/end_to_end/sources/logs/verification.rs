@@ -1,4 +1,4 @@
-//! `verify` and a read without a controller check range entries and the tail.
+//! Tests that `verify` and offline log reads check a stream's range entries and its stream tail.
 
 use super::{AGENT, SOURCE, append, apply, logs, wait_for};
 use crate::streams::tail::client::tail_files;
@@ -14,7 +14,7 @@ use holdfast_repo::{
 };
 use std::{fs, sync::Arc};
 
-/// Appends a frame with valid checksums that is sealed with another key.
+/// Appends a frame that has valid checksums but is encrypted with another key.
 fn append_foreign_frame(bytes: &mut Vec<u8>) {
     let file = TailFile::decode(bytes).unwrap();
     let keys = Arc::new(VaultKeys::generate(file.id.vault).unwrap());

@@ -1,4 +1,4 @@
-//! Point-in-time recovery of Redis from its replication stream.
+//! Tests point-in-time recovery of Redis from its replication stream.
 
 mod load;
 mod settings;
@@ -19,7 +19,7 @@ use load::{Load, Record, now, writes};
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 const BACKLOG: &str = "--repl-backlog-size 64mb";
-/// Longer than the distance between heartbeats that restores tolerate.
+/// Longer than the maximum interval between heartbeats that restores tolerate.
 const OUTAGE: Duration = Duration::from_secs(3);
 
 fn date(arguments: [&str; 2]) -> String {
@@ -36,7 +36,7 @@ fn millis(time: &str) -> u64 {
     date([time, "+%s%3N"]).parse().unwrap()
 }
 
-/// Declares a continuous source, and waits for the base that its agent requests.
+/// Declares a continuous source, and waits for the base snapshot that its agent requests.
 fn follow(cluster: &mut Cluster, server: &Server) {
     cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", server.url));
     cluster.apply_redis(SOURCE, "continuous: true");
@@ -61,7 +61,7 @@ fn dry_run(cluster: &Cluster, options: &str) -> Output {
     )
 }
 
-/// Waits until the journal is confirmed beyond the present.
+/// Waits until the journal is confirmed complete up to the current time.
 fn wait_stored(cluster: &Cluster) {
     let present = now();
     wait::until("a heartbeat", || {
@@ -76,7 +76,7 @@ fn complete_until(restore: &Output) -> u64 {
         .unwrap_or(0)
 }
 
-/// The recoverable times that a refusal names.
+/// The nearest recoverable times that a refused restore lists.
 fn nearest_times(refusal: &Output) -> Vec<u64> {
     let (_, rest) =
         (refusal.stderr.split_once("nearest recoverable")).unwrap_or_else(|| panic!("{refusal:?}"));
@@ -84,7 +84,8 @@ fn nearest_times(refusal: &Output) -> Vec<u64> {
     words.filter(|word| word.ends_with('Z')).map(millis).collect()
 }
 
-/// The target itself or, if a starved machine has left its period uncertain, the recoverable time before it.
+/// Returns `target` if it is recoverable. If an overloaded machine has left that period uncertain, returns the
+/// preceding recoverable time.
 fn certain(cluster: &Cluster, target: u64) -> u64 {
     let output = dry_run(cluster, &format!("--at {}", time(target)));
     if output.code == 0 {
@@ -194,7 +195,7 @@ fn flushall_under_load_is_undone_by_every_kind_of_restore() {
         "replayed",
     );
 
-    // The default is the latest state, and a named snapshot is restored alone.
+    // The default target is the latest state. A named snapshot is restored without replay.
     assert_eq!(restore(&cluster, "").1.digest(), server.digest());
     let dir = new_dir(&cluster);
     let _ = cluster.restore(&format!("{SOURCE}@{base}"), &dir).ok();
@@ -259,7 +260,7 @@ fn random_targets_match_the_writer_across_a_sentinel_failover() {
         (writes(&latest), latest.digest()),
         (record.count(), replica.digest())
     );
-    // The first base leads across the failover.
+    // Replay from the first base snapshot crosses the failover.
     let (oldest, dir) = (bases.last().unwrap(), new_dir(&cluster));
     let _ = ctl(
         &cluster,
@@ -398,8 +399,8 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
         "--repl-backlog-size 1mb --repl-ping-replica-period 3600",
     );
     follow(&mut cluster, &server);
-    // At offset 0, the agent's acknowledgement would make it a candidate, so it has no link yet.
-    // It attaches only for a moment, so that the backlog does not expire.
+    // At offset 0, the agent's acknowledgement would make it a failover candidate, so it has no replication link yet.
+    // It attaches only briefly, so that the backlog does not expire.
     wait::until("the renewal of the backlog", || {
         let count = server.info("sync_partial_ok").parse::<u32>();
         count.is_ok_and(|count| count > 0).then_some(())
@@ -412,7 +413,7 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
     assert!(server.info("slave0").contains("port=0,state=online,offset=0"));
     assert_eq!(server.query::<u32>("SET key other; WAIT 1 100"), 0);
 
-    // Hash fields expire since Redis 7.4 and Valkey 9. Only Redis replays that incorrectly.
+    // Hash fields can expire since Redis 7.4 and Valkey 9. Only Redis replays that incorrectly.
     let expiry = server.try_query::<redis::Value>("HSET hash a 1; HEXPIRE hash 3600 FIELDS 1 a");
     wait_stored(&cluster);
     let plan = dry_run(&cluster, "").ok();

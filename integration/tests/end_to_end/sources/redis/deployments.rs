@@ -1,4 +1,4 @@
-//! Redis Cluster, Sentinel, TLS, ACL users and managed services.
+//! Tests backups of Redis Cluster, Sentinel, TLS, ACL users and managed services.
 
 use crate::sources::redis::{SOURCE, assert_reports, ctl, setup};
 use holdfast_integration::{
@@ -8,7 +8,7 @@ use holdfast_integration::{
 use std::fs;
 
 const CLUSTER_MODE: &str = "--cluster-enabled yes";
-/// Slot ranges, each with a hash tag that belongs to it.
+/// Slot ranges, each with a hash tag that maps into it.
 const SHARDS: [(&str, &str); 3] = [("0 5460", "b"), ("5461 10922", "c"), ("10923 16383", "a")];
 
 fn forks(servers: &[Server]) -> Vec<String> {
@@ -75,7 +75,7 @@ fn a_backup_is_refused_during_an_atomic_slot_migration() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = ["a", "b"].map(|name| Server::start(&dir.path().join(name), CLUSTER_MODE));
     let commands = nodes[0].query::<Vec<String>>("COMMAND LIST");
-    // It exists since Redis 8.4 and Valkey 9.
+    // Atomic slot migration exists only since Redis 8.4 and Valkey 9.
     if !commands.iter().any(|name| name == "cluster|syncslots") {
         return;
     }
@@ -84,7 +84,7 @@ fn a_backup_is_refused_during_an_atomic_slot_migration() {
     nodes[1].run("CLUSTER ADDSLOTSRANGE 8192 16383");
     Server::join(&nodes);
     for (node, key) in (0..4000).map(|key| (&nodes[key % 2], key)) {
-        // The other node rejects the key.
+        // A node rejects the keys that belong to the other node.
         let _ = node.try_query::<()>(&format!("SET {key} value"));
     }
     for node in &nodes {

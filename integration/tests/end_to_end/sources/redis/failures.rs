@@ -1,4 +1,4 @@
-//! Truncated, corrupt or stale Redis data never becomes a snapshot.
+//! Tests that truncated, corrupt or stale Redis data never becomes a snapshot.
 
 use crate::sources::redis::{SOURCE, assert_reports, ctl, setup};
 use holdfast_integration::{
@@ -18,7 +18,7 @@ use std::{
 struct Script {
     info: String,
     transfer: Vec<u8>,
-    /// Keep the link open after the transfer.
+    /// Whether to keep the link open after the transfer.
     stalls: bool,
     /// Set by the mock when it has sent a transfer.
     sent: bool,
@@ -142,7 +142,7 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
     let bytes = fs::read(&increment).unwrap();
     fs::write(&increment, &bytes[..bytes.len() / 2]).unwrap();
     assert_reports(cluster.backup(SOURCE), 11, "size");
-    // A server in a container has its files elsewhere.
+    // Simulate a server in a container, whose files are at another path.
     let (aof, moved) = (server.dir.join("appendonlydir"), server.dir.join("moved"));
     fs::rename(&aof, &moved).unwrap();
     assert_reports(cluster.ctl(["check", SOURCE]), 4, "container");

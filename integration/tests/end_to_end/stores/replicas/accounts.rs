@@ -1,4 +1,5 @@
-//! Credentials and bucket settings of cloud accounts. Every identity service is a loopback mock that the credentials file names.
+//! Tests the credentials and bucket settings of cloud accounts. Every identity service is a loopback mock that the
+//! credentials file names.
 
 use super::*;
 use holdfast_core::{PackId, StoreId};
@@ -54,7 +55,8 @@ fn element<'a>(xml: &'a str, name: &str) -> &'a str {
     rest.split_once('<').unwrap().0
 }
 
-/// Serves temporary keys as the instance metadata service and STS do. Every response expires at once, and is counted.
+/// Serves temporary keys as the instance metadata service and STS do, and returns the port. The keys are already
+/// expired, and `issued` counts the responses.
 fn identity_service([key_id, secret, token]: [String; 3], issued: Arc<AtomicUsize>) -> u16 {
     const EXPIRY: &str = "2020-01-01T00:00:00Z";
     serve(move |request| {

@@ -1,4 +1,5 @@
-//! With `after`, what was acknowledged restores from the other site, whenever the primary store is lost.
+//! Tests the policy setting `after`: every acknowledged backup restores from the other site, no matter when the primary
+//! store is lost.
 
 use super::*;
 use holdfast_integration::harness::{
@@ -7,7 +8,7 @@ use holdfast_integration::harness::{
 };
 use std::time::Duration;
 
-/// So slow that the reconciler copies next to nothing.
+/// Adds a store whose bandwidth is so low that background replication copies almost nothing.
 fn add_slow_store(cluster: &Cluster) -> PathBuf {
     let copy = add_store(cluster);
     cluster.apply(&(store_document("copy", &copy) + "bandwidth: 16KiB/s\n"));
@@ -19,7 +20,7 @@ fn acknowledged_backups_outlive_the_primary_store() {
     let mut rng = seed::Rng::new(seed::of_run("moments"));
     for round in 0..seed::count(5, 50) {
         let mut scenario = scenario(&format!("after {round}"));
-        // The next ones rely on its packs.
+        // The later snapshots reuse this snapshot's packs.
         scenario.backup();
         let copy = add_slow_store(&scenario.cluster);
         set_policy(&scenario, "after: [standby]");
@@ -42,31 +43,31 @@ fn acknowledged_backups_outlive_the_primary_store() {
 #[test]
 fn a_site_that_is_away_is_waited_for_or_done_without() {
     let (mut scenario, copy, _) = copied("wait");
-    let drawer = copy.with_file_name("drawer");
+    let offline_path = copy.with_file_name("drawer");
     set_policy(&scenario, "after: [primary, standby]");
-    rename(&copy, &drawer);
-    for end in ["cancelled", "succeeded"] {
+    rename(&copy, &offline_path);
+    for final_state in ["cancelled", "succeeded"] {
         let job = scenario.cluster.start_backup(SOURCE);
         let id = wait::until("a visible snapshot", || scenario.adopt().pop());
         scenario.assert_restores(&id);
         let cluster = &scenario.cluster;
         assert_eq!(cluster.job(&job)["state"], "running");
         assert!(status(cluster).contains("waiting for it"));
-        match end {
+        match final_state {
             "cancelled" => drop(cluster.ctl(["job", "cancel", &job])),
-            _ => rename(&drawer, &copy),
+            _ => rename(&offline_path, &copy),
         }
-        cluster.wait_for_job(&job, end, |job| job["state"] == end);
+        cluster.wait_for_job(&job, final_state, |job| job["state"] == final_state);
     }
 
     set_policy(&scenario, "after: [standby]\non_unavailable: degrade");
-    rename(&copy, &drawer);
+    rename(&copy, &offline_path);
     scenario.change();
     let id = scenario.backup();
     restart(&mut scenario.cluster);
     assert!(status(&scenario.cluster).contains("acknowledged without site standby"));
-    rename(&drawer, &copy);
-    wait::until("the site", || {
+    rename(&offline_path, &copy);
+    wait::until("the site to catch up", || {
         (!status(&scenario.cluster).contains("degraded")).then_some(())
     });
     assert!(
@@ -84,43 +85,43 @@ fn a_site_that_is_away_is_waited_for_or_done_without() {
 fn archived_wal_outlives_the_primary_store() {
     let mut rng = seed::Rng::new(seed::of_run("wal moments"));
     for _ in 0..seed::count(1, 50) {
-        let mut world = Archiving::start("");
-        world.server.execute("CREATE TABLE t (n int)");
-        let _ = world.cluster.backup(archiving::SOURCE).ok();
-        let id = world.cluster.snapshots(archiving::SOURCE).remove(0);
-        let copy = add_slow_store(&world.cluster);
-        world.cluster.apply("kind: Policy\nname: p\nafter: [standby]\n---\nkind: Source\nname: db1/main\npolicy: p\npostgres: {}\n");
+        let mut fixture = Archiving::start("");
+        fixture.server.execute("CREATE TABLE t (n int)");
+        let _ = fixture.cluster.backup(archiving::SOURCE).ok();
+        let id = fixture.cluster.snapshots(archiving::SOURCE).remove(0);
+        let copy = add_slow_store(&fixture.cluster);
+        fixture.cluster.apply("kind: Policy\nname: p\nafter: [standby]\n---\nkind: Source\nname: db1/main\npolicy: p\npostgres: {}\n");
         rename(&copy, &copy.with_file_name("drawer"));
-        world.server.execute("INSERT INTO t VALUES (0)");
-        let waiting = world.server.query("SELECT pg_walfile_name(pg_switch_wal())");
-        world
+        fixture.server.execute("INSERT INTO t VALUES (0)");
+        let waiting = fixture.server.query("SELECT pg_walfile_name(pg_switch_wal())");
+        fixture
             .cluster
             .agent_process(archiving::AGENT)
             .wait_for_line(0, wait::PATIENCE, |line| line.contains("which is unavailable"))
             .unwrap();
-        assert!(!world.kept().contains(&waiting));
+        assert!(!fixture.kept().contains(&waiting));
         rename(&copy.with_file_name("drawer"), &copy);
-        world.wait_archived(&waiting);
-        world.archive_all();
+        fixture.wait_archived(&waiting);
+        fixture.archive_all();
         let segments = [1, 2, 3].map(|n| {
-            world.server.execute(&format!("INSERT INTO t VALUES ({n})"));
-            world.server.query("SELECT pg_walfile_name(pg_switch_wal())")
+            fixture.server.execute(&format!("INSERT INTO t VALUES ({n})"));
+            fixture.server.query("SELECT pg_walfile_name(pg_switch_wal())")
         });
         wait::pause_for(Duration::from_millis(rng.below(300)));
-        rename(&world.cluster.store_dir(), &copy.with_file_name("lost"));
-        let last = world
+        rename(&fixture.cluster.store_dir(), &copy.with_file_name("lost"));
+        let last = fixture
             .server
             .query("SELECT last_archived_wal FROM pg_stat_archiver");
-        world.cluster.kill_controller();
+        fixture.cluster.kill_controller();
 
-        let to = world.path("restored");
+        let to = fixture.path("restored");
         let _ = recover(
-            &world.cluster,
+            &fixture.cluster,
             &["copy"],
             &[&id, "--latest", "--to", to.to_str().unwrap()],
         )
         .ok();
-        let mut server = Server::at(&to, &world.path("restored.socket"));
+        let mut server = Server::at(&to, &fixture.path("restored.socket"));
         server.start();
         wait::until("the end of recovery", || {
             (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())

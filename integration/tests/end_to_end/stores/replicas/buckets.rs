@@ -1,4 +1,4 @@
-//! Stores in S3 and Azure, against servers of their own.
+//! Tests secondary stores in S3 and Azure, against local object storage servers.
 
 use super::*;
 use holdfast_core::{PackId, StoreId};
@@ -60,7 +60,7 @@ async fn keeps_the_contract(server: &ObjectServer) {
             .await
             .is_err()
     );
-    // More than one page of the service.
+    // Write more objects than fit on one page of the service's listing.
     let mut written = Vec::new();
     for n in 0..1050_u32 {
         let name = ObjectName::pack(&PackId(blake3::hash(&n.to_le_bytes()).into()));

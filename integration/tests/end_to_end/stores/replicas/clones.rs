@@ -1,4 +1,5 @@
-//! A clone of a controller has the same identity as the original, and must not be able to damage its copies unnoticed.
+//! Tests that a cloned controller, which has the same identity as the original, cannot damage the original's secondary
+//! stores unnoticed.
 
 use super::*;
 use holdfast_integration::harness::{Members, Process};
@@ -40,7 +41,7 @@ fn a_clone_is_detected_across_failovers_and_nothing_is_acknowledged_without_its_
     assert!(owner(&copy).starts_with(&(released + "instance ")));
     assert!(!status(&scenario.cluster).contains(ALERT));
 
-    // The clone marks the store before it uses it.
+    // The clone stamps the store's owner file before it uses the store.
     scenario.cluster.stop_controller();
     let (config, before) = (clone_controller(&scenario.cluster), owner(&copy));
     let mut run = scenario
@@ -50,7 +51,7 @@ fn a_clone_is_detected_across_failovers_and_nothing_is_acknowledged_without_its_
     let clone = Process::start("clone", run, None);
     wait::until("the clone's stamp", || (owner(&copy) != before).then_some(()));
     clone.kill();
-    // A root that the catalog lacks stands for a backup taken by the clone.
+    // A root that is not in the catalog simulates a backup taken by the clone.
     let root = copy.join(objects(&copy).pop().unwrap());
     let unknown = root.with_file_name(holdfast_core::SnapshotId::generate().to_string());
     fs::copy(&root, &unknown).unwrap();
@@ -77,14 +78,15 @@ fn a_clone_is_detected_across_failovers_and_nothing_is_acknowledged_without_its_
     fail_over(&scenario.cluster);
     assert!(!status(&scenario.cluster).contains(ALERT));
 
-    // What a clone's garbage collection leaves: its stamp, and the newest root without packs that the next backup reuses.
-    let drawer = copy.with_file_name("drawer");
+    // Simulate a clone's garbage collection: it leaves its stamp, and the newest root without the packs that the next
+    // backup reuses.
+    let scratch = copy.with_file_name("drawer");
     for name in objects(&copy).iter().filter(|name| name.starts_with("packs")) {
-        rename(&copy.join(name), &drawer);
+        rename(&copy.join(name), &scratch);
     }
     let cluster_id = owner(&copy).lines().next().unwrap().to_owned();
-    fs::write(&drawer, format!("{cluster_id}\ninstance 1\ngeneration 1000\n")).unwrap();
-    rename(&drawer, &copy.join("holdfast-store.owner"));
+    fs::write(&scratch, format!("{cluster_id}\ninstance 1\ngeneration 1000\n")).unwrap();
+    rename(&scratch, &copy.join("holdfast-store.owner"));
     scenario.cluster.wait_connected("web1");
     let second = scenario.backup();
     assert_recovers(&scenario, &["copy"], &second);
@@ -102,7 +104,9 @@ fn a_clone_is_detected_across_failovers_and_nothing_is_acknowledged_without_its_
     );
     let _ = cluster.ctl(["snapshot", "delete", &first]).ok();
     set_clock(cluster, 20 * DAY);
-    wait::until("the collection", || (cluster.ctl(["gc"]).code == 0).then_some(()));
+    wait::until("garbage collection", || {
+        (cluster.ctl(["gc"]).code == 0).then_some(())
+    });
     let has_first = || objects(&copy).iter().any(|name| name.ends_with(&first));
     wait_for(cluster, "copy", "ok");
     assert!(

@@ -1,4 +1,4 @@
-//! How copies share a line, and how many requests they cost.
+//! Tests how replication shares bandwidth between hosts, and how many requests it sends to a bucket.
 
 use super::{buckets::bucket_document, *};
 use holdfast_integration::harness::ObjectServer;
@@ -10,7 +10,7 @@ use std::sync::{
 
 const PROBE_INTERVAL: u64 = 600;
 
-/// A second host, whose source has no policy.
+/// Adds a second host, whose source has no policy. Returns the source's root.
 fn add_host(cluster: &mut Cluster) -> PathBuf {
     let root = cluster.dir().join("other");
     fs::create_dir(&root).unwrap();
@@ -23,8 +23,8 @@ fn add_host(cluster: &mut Cluster) -> PathBuf {
 fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     let (server, mut scenario) = (ObjectServer::s3(), scenario("cost"));
     let (sender, log) = mpsc::sync_channel(100_000);
-    let [is_down, keeps_all] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
-    let rules = (Arc::clone(&is_down), Arc::clone(&keeps_all));
+    let [is_down, refuses_deletes] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+    let rules = (Arc::clone(&is_down), Arc::clone(&refuses_deletes));
     let proxy = server.logging_proxy(sender, move |line| {
         rules.0.load(Ordering::SeqCst) || (rules.1.load(Ordering::SeqCst) && line.starts_with("DELETE"))
     });
@@ -36,11 +36,11 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     scenario.cluster.apply(&bucket_document(&location, &credentials));
     set_policy(&scenario, "sites: [standby]");
     let first = scenario.backup();
-    // Each call advances the clock to the next probe, and returns the requests up to its end.
-    let mut ahead = 0;
+    // Each call advances the clock to the next probe, and returns the requests made until that probe finishes.
+    let mut clock_offset = 0;
     let mut idle = |cluster: &Cluster, seconds: u64| {
-        ahead += seconds;
-        set_clock(cluster, ahead);
+        clock_offset += seconds;
+        set_clock(cluster, clock_offset);
         let mut lines = Vec::new();
         wait::until("a probe", || {
             lines.extend(log.try_iter());
@@ -59,11 +59,11 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     };
     let cluster = &scenario.cluster;
     wait_for(cluster, "cloud", "ok");
-    // After an hour, the store is `ok` only once it has responded again. By then, the round before has ended.
+    // After an hour, the store is `ok` only once it has responded again. By then, the previous round has finished.
     idle(cluster, 3600);
     idle(cluster, 3600);
 
-    // Backups that are not copied there cost nothing, and an idle day stays within 500 requests.
+    // Backups that are not replicated to the bucket cause no requests, and an idle day needs at most 500.
     for n in 0..3 {
         fs::write(other.join("file"), n.to_string()).unwrap();
         let _ = cluster.backup("web2/data").ok();
@@ -80,8 +80,8 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     assert!(total <= 500, "{total} requests a day: {lines:#?} {daily:#?}");
     assert_eq!(catalog_uploads(&lines) + catalog_uploads(&daily), 0);
 
-    // Refused deletions do not stop copying, and a series of backups causes a limited number of catalog copies.
-    keeps_all.store(true, Ordering::SeqCst);
+    // Refused deletions do not stop replication, and a series of backups uploads a limited number of catalog backups.
+    refuses_deletes.store(true, Ordering::SeqCst);
     let mut last = first.clone();
     for _ in 0..6 {
         last = scenario.backup();
@@ -115,7 +115,7 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
 
     // An outage is noticed by the probe alone.
     is_down.store(true, Ordering::SeqCst);
-    set_clock(cluster, ahead + PROBE_INTERVAL);
+    set_clock(cluster, clock_offset + PROBE_INTERVAL);
     wait_for(cluster, "cloud", "away");
 }
 
@@ -123,7 +123,7 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
 fn a_large_backlog_does_not_hold_back_another_host() {
     let mut scenario = scenario("turns of vaults");
     let (copy, other) = (add_store(&scenario.cluster), add_host(&mut scenario.cluster));
-    // Small packs for the first turns, then one that takes longer than the rest of the test.
+    // Small packs for this host's first turns, then one whose copy takes longer than the rest of the test.
     for _ in 0..6 {
         scenario.rewrite_blob(350_000);
         scenario.backup();

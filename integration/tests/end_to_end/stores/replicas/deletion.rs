@@ -1,8 +1,10 @@
-//! Copies follow deletions, but a disk that comes back keeps what it has until somebody agrees.
+//! Tests that deletions propagate to secondary stores. A disk that was offline keeps its data until an operator
+//! confirms the deletions.
 
 use super::*;
 
-/// Replaces all data, backs it up, and collects the old snapshot on that day.
+/// Replaces all source data and backs it up, then deletes snapshot `old` and collects it on `day`. Returns the new
+/// snapshot ID.
 pub(super) fn replace(scenario: &mut Scenario, old: &str, day: u64) -> String {
     fs::remove_dir_all(scenario.root()).unwrap();
     fs::create_dir(scenario.root()).unwrap();
@@ -15,11 +17,11 @@ pub(super) fn replace(scenario: &mut Scenario, old: &str, day: u64) -> String {
     new
 }
 
-/// Deletes a snapshot, and collects it on that day.
+/// Deletes snapshot `old`, moves the clock to `day`, and waits until garbage collection has removed it.
 fn collect(scenario: &Scenario, old: &str, day: u64) {
     let _ = scenario.cluster.ctl(["snapshot", "delete", old]).ok();
     set_clock(&scenario.cluster, day * DAY);
-    wait::until("the collection", || {
+    wait::until("garbage collection", || {
         let is_done = scenario.cluster.ctl(["gc"]).code == 0;
         (is_done
             && !objects(&scenario.cluster.store_dir())
@@ -32,18 +34,18 @@ fn collect(scenario: &Scenario, old: &str, day: u64) {
 #[test]
 fn deletions_follow_at_once_or_wait_for_a_yes() {
     let (mut scenario, copy, first) = copied("deletion");
-    let (primary, drawer) = (scenario.cluster.store_dir(), copy.with_file_name("drawer"));
+    let (primary, offline_path) = (scenario.cluster.store_dir(), copy.with_file_name("drawer"));
     let second = replace(&mut scenario, &first, 20);
     wait::until("equal stores", || {
         (objects(&copy) == objects(&primary)).then_some(())
     });
     wait_for(&scenario.cluster, "copy", "ok");
 
-    rename(&copy, &drawer);
+    rename(&copy, &offline_path);
     let third = replace(&mut scenario, &second, 40);
     let cluster = &scenario.cluster;
     set_clock(cluster, 42 * DAY);
-    rename(&drawer, &copy);
+    rename(&offline_path, &copy);
     assert_eq!(wait_for(cluster, "copy", "ok")["deletions_waiting"], 1);
     assert!(
         cluster
@@ -83,7 +85,7 @@ fn a_full_store_keeps_its_last_snapshot() {
     scenario
         .cluster
         .apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
-    // Nothing changed, so that the old packs stay in use.
+    // The data is unchanged, so the old packs stay in use.
     scenario.backup();
     collect(&scenario, &first, 20);
     assert_prune_is_refused(&scenario.cluster);
@@ -93,14 +95,14 @@ fn a_full_store_keeps_its_last_snapshot() {
 #[test]
 fn nothing_is_deleted_in_favour_of_packs_that_vanished() {
     let (mut scenario, copy, first) = copied("vanished");
-    let (before, drawer) = (objects(&copy), copy.with_file_name("drawer"));
-    rename(&copy, &drawer);
+    let (before, offline_path) = (objects(&copy), copy.with_file_name("drawer"));
+    rename(&copy, &offline_path);
     replace(&mut scenario, &first, 20);
     let cluster = &scenario.cluster;
     set_clock(cluster, 22 * DAY);
-    rename(&drawer, &copy);
+    rename(&offline_path, &copy);
     wait_for(cluster, "copy", "ok");
-    // So that the packs cannot be copied again.
+    // Limit the capacity, so that the packs cannot be copied again.
     cluster.apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
     wait_for(cluster, "copy", "ok");
     for name in objects(&copy) {

@@ -1,4 +1,4 @@
-//! Recovery from services that are slow, deviate from S3, or refuse single objects.
+//! Tests offline restores from object storage services that are slow, deviate from S3, or refuse individual objects.
 
 use super::{buckets::bucket_document, *};
 use holdfast_integration::harness::{
@@ -12,23 +12,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How a proxy in front of the S3 server behaves. It always answers ranges with status 200, as rclone does.
+/// The behaviour of a proxy in front of the S3 server. It always answers range requests with status 200, as rclone
+/// does.
 #[derive(Default)]
 struct Gateway {
     ignores_ranges: bool,
     latency: Duration,
-    /// Never answers the next pack upload.
+    /// Whether the next pack upload never gets a response.
     stalls: bool,
     /// This object is listed as archived and cannot be read until it is uploaded again.
     archived: Option<String>,
-    /// An upload does not make that object readable.
+    /// Whether the archived object stays unreadable even after an upload.
     stays_unreadable: bool,
     /// The method and target of each request.
     log: Vec<String>,
 }
 
 impl Gateway {
-    /// Returns the settings, and a credentials file for the proxy.
+    /// Starts the proxy. Returns its shared settings and a credentials file that points to it.
     fn start(server: &ObjectServer) -> (Arc<Mutex<Self>>, PathBuf) {
         let (gateway, port) = (Arc::new(Mutex::new(Self::default())), server.port);
         let shared = Arc::clone(&gateway);
@@ -126,10 +127,10 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
         archived: Some(pack.clone()),
         ..Gateway::default()
     };
-    let stick = credentials.with_file_name("stick.toml");
-    fs::copy(&credentials, &stick).unwrap();
-    fs::set_permissions(&stick, fs::Permissions::from_mode(0o755)).unwrap();
-    let from = [&location, "--credentials", stick.to_str().unwrap()];
+    let usb_credentials = credentials.with_file_name("stick.toml");
+    fs::copy(&credentials, &usb_credentials).unwrap();
+    fs::set_permissions(&usb_credentials, fs::Permissions::from_mode(0o755)).unwrap();
+    let from = [&location, "--credentials", usb_credentials.to_str().unwrap()];
     assert_recovers(&scenario, &from, &first);
     assert_eq!(
         gateway.lock().unwrap().count("/roots/"),
@@ -206,39 +207,39 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
     assert_recovers(&scenario, &from, &second);
 }
 
-/// Also a benchmark: it prints the time for one file from a bucket that is 100 ms away.
+/// This is also a benchmark: it prints the time to restore one file from a bucket with 100 ms latency.
 #[test]
 fn one_file_is_recovered_without_reading_the_wal_archive() {
     let (segments, bucket, base) = (seed::count(3, 5000), ObjectServer::s3(), Server::base());
     let programs = Path::new("/usr/lib/postgresql/15/bin");
     let server = Server::init_with(base.path(), "main", programs, &["--wal-segsize=1"]);
-    let mut world = Archiving::start_on(Cluster::start(), base, server, "wal_keep_size = 16", "");
+    let mut fixture = Archiving::start_on(Cluster::start(), base, server, "wal_keep_size = 16", "");
     let (location, direct) = (
         bucket.location("prod"),
         bucket.credentials(bucket.port, ObjectServer::SECRET),
     );
-    world.cluster.apply(&format!(
+    fixture.cluster.apply(&format!(
         "{}---\nkind: Policy\nname: p\nsites: [standby]\n---\n\
          kind: Source\nname: db1/main\npolicy: p\npostgres: {{fast_checkpoint: true}}\n",
         bucket_document(&location, &direct)
     ));
-    let _ = world.cluster.backup(archiving::SOURCE).ok();
-    let id = world.cluster.snapshots(archiving::SOURCE).remove(0);
+    let _ = fixture.cluster.backup(archiving::SOURCE).ok();
+    let id = fixture.cluster.snapshots(archiving::SOURCE).remove(0);
     // The agent combines waiting segments into one page, so there are fewer objects than segments.
     for done in (0..segments).step_by(50) {
         let switch = "SELECT pg_create_restore_point('p'); SELECT pg_switch_wal();";
-        world
+        fixture
             .server
             .execute(&switch.repeat((segments - done).min(50) - 1));
-        world.archive_all();
+        fixture.archive_all();
     }
     wait::poll(Duration::from_secs(1800), || {
-        (row(&world.cluster, "cloud")["state"] == "ok").then_some(())
+        (row(&fixture.cluster, "cloud")["state"] == "ok").then_some(())
     })
     .unwrap();
-    assert!(world.kept().len() >= segments);
-    world.server.kill();
-    world.cluster.kill_controller();
+    assert!(fixture.kept().len() >= segments);
+    fixture.server.kill();
+    fixture.cluster.kill_controller();
 
     let (gateway, credentials) = Gateway::start(&bucket);
     gateway.lock().unwrap().latency = Duration::from_millis(100);
@@ -248,25 +249,25 @@ fn one_file_is_recovered_without_reading_the_wal_archive() {
     );
     let started = Instant::now();
     let _ = recover(
-        &world.cluster,
+        &fixture.cluster,
         &from,
         &[&id, "--path", &format!("/{file}"), "--to", "one"],
     )
     .ok();
-    let (elapsed, stored) = (started.elapsed(), objects(&world.cluster.store_dir()).len());
+    let (elapsed, stored) = (started.elapsed(), objects(&fixture.cluster.store_dir()).len());
     assert_eq!(
-        fs::read_to_string(world.cluster.dir().join("one").join(file)).unwrap(),
+        fs::read_to_string(fixture.cluster.dir().join("one").join(file)).unwrap(),
         "15\n"
     );
     let requests = gateway.lock().unwrap().log.len();
     println!("one file among {segments} WAL segments ({stored} objects): {elapsed:.1?}, {requests} requests");
     assert!(requests < 300, "{stored} objects, {requests} requests");
 
-    // A recovery must not stop silently at a page that cannot be read.
-    let newest = objects(&world.cluster.store_dir()).pop().unwrap();
+    // An offline restore must not stop silently at a journal page that cannot be read.
+    let newest = objects(&fixture.cluster.store_dir()).pop().unwrap();
     gateway.lock().unwrap().archived = Some(newest.display().to_string());
     let started = Instant::now();
-    let refused = recover(&world.cluster, &from, &[&id, "--latest", "--to", "all"]);
+    let refused = recover(&fixture.cluster, &from, &[&id, "--latest", "--to", "all"]);
     println!("reading the whole journal: {:.1?}", started.elapsed());
     assert!(
         refused.code != 0 && refused.stderr.contains("may hold later WAL"),

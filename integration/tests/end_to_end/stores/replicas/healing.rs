@@ -1,4 +1,4 @@
-//! What one store lost comes back from another.
+//! Tests that objects that one store has lost or corrupted are repaired from another store.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn contents(store: &Path) -> Vec<blake3::Hash> {
 fn restores_verify_and_the_scrub_heal() {
     let (scenario, copy, id) = copied("heal");
     let (cluster, primary) = (&scenario.cluster, scenario.cluster.store_dir());
-    let (names, whole) = (objects(&primary), contents(&primary));
+    let (names, intact) = (objects(&primary), contents(&primary));
     names.iter().for_each(|name| flip(&primary.join(name), 50));
     scenario.assert_restores(&id);
     assert!(status(cluster).contains("were repaired"));
@@ -32,7 +32,7 @@ fn restores_verify_and_the_scrub_heal() {
         }
         let _ = cluster.ctl(["verify", "--read-data"]).ok();
         wait_for(cluster, "copy", "ok");
-        assert_eq!((&contents(&primary), &contents(&copy)), (&whole, &whole));
+        assert_eq!((&contents(&primary), &contents(&copy)), (&intact, &intact));
     }
 
     let longest = names
@@ -48,26 +48,26 @@ fn restores_verify_and_the_scrub_heal() {
             .text()
             .contains("repaired")
     );
-    assert_eq!((&contents(&primary), &contents(&copy)), (&whole, &whole));
+    assert_eq!((&contents(&primary), &contents(&copy)), (&intact, &intact));
 
     flip(&copy.join(longest), 80);
     set_clock(cluster, 31 * DAY);
-    wait::until("the scrub", || (contents(&copy) == whole).then_some(()));
+    wait::until("the scrub", || (contents(&copy) == intact).then_some(()));
 }
 
 #[test]
 fn a_lost_primary_store_takes_nothing_with_it_and_is_filled_again() {
     let (mut scenario, copy, id) = copied("refill");
-    let (primary, drawer) = (scenario.cluster.store_dir(), copy.with_file_name("drawer"));
-    let whole = contents(&copy);
+    let (primary, offline_path) = (scenario.cluster.store_dir(), copy.with_file_name("drawer"));
+    let intact = contents(&copy);
     restart(&mut scenario.cluster);
     rename(&primary, &copy.with_file_name("lost"));
     scenario.assert_restores(&id);
 
-    // The worst order: the new disk is judged while the copy is away.
+    // The worst order of events: the new disk is checked while the secondary store is offline.
     let cluster = &mut scenario.cluster;
     cluster.kill_controller();
-    rename(&copy, &drawer);
+    rename(&copy, &offline_path);
     fs::create_dir(&primary).unwrap();
     cluster.start_controller(None);
     let refusal = wait::until("the refusal", || {
@@ -78,21 +78,21 @@ fn a_lost_primary_store_takes_nothing_with_it_and_is_filled_again() {
             .find(|line| line.contains("replace-store"))
     });
     wait::until("the exit", || cluster.controller().exited());
-    let named = refusal
+    let suggested_args = refusal
         .split('`')
         .find_map(|part| part.strip_prefix("holdfast-controller "));
     let mut replace = cluster.command(&cluster.binaries().controller());
-    replace.args(named.unwrap().split(' '));
+    replace.args(suggested_args.unwrap().split(' '));
     let _ = Output::of(replace).ok();
     cluster.start_controller(None);
     cluster.wait_ready();
     assert_ne!(cluster.ctl(["verify"]).code, 0);
     let _ = cluster.ctl(["gc"]);
-    rename(&drawer, &copy);
-    wait::until("a whole primary store", || {
+    rename(&offline_path, &copy);
+    wait::until("the primary store to be refilled", || {
         (cluster.ctl(["status", "--check"]).code == 0).then_some(())
     });
-    assert_eq!((&contents(&primary), &contents(&copy)), (&whole, &whole));
+    assert_eq!((&contents(&primary), &contents(&copy)), (&intact, &intact));
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
     scenario.backup();
     scenario.assert_all_restore();
@@ -106,13 +106,13 @@ fn damage_stays_known_through_a_restart_and_new_settings() {
     wait_for(cluster, "copy", "ok");
     let paths = objects(&copy).into_iter().map(|name| copy.join(name));
     let pack = paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
-    let whole = fs::read(&pack).unwrap();
+    let intact = fs::read(&pack).unwrap();
     flip(&pack, 50);
     assert_ne!(cluster.ctl(["verify", "--read-data"]).code, 0);
     restart(cluster);
     wait_for(cluster, "copy", "failing");
     cluster.apply(&store_document("copy", &copy));
     wait_for(cluster, "copy", "ok");
-    assert_eq!(blake3::hash(&fs::read(&pack).unwrap()), blake3::hash(&whole));
+    assert_eq!(blake3::hash(&fs::read(&pack).unwrap()), blake3::hash(&intact));
     assert_recovers(&scenario, &["copy"], &id);
 }

@@ -1,11 +1,12 @@
-//! What was protected restores, whatever was deleted or overwritten with the controller's keys.
+//! Tests S3 Object Lock: a protected snapshot restores even if objects were deleted or overwritten with the
+//! controller's credentials.
 
 use super::{buckets::bucket_document, *};
 use holdfast_integration::harness::ObjectServer;
 use holdfast_store::{BucketStore, Store as _};
 use std::process::Command;
 
-/// A signed request to the test's own bucket, and its answer.
+/// Sends a signed request to the test's bucket and returns the response body.
 fn request(server: &ObjectServer, method: &str, path: &str) -> String {
     request_with(server, method, path, &[])
 }
@@ -30,7 +31,7 @@ fn request_with(server: &ObjectServer, method: &str, path: &str, headers: &[&str
     Output::of(curl).ok().text()
 }
 
-/// Does to every version all that the keys allow.
+/// Deletes and overwrites every object version, as far as the credentials allow.
 fn delete_and_overwrite(server: &ObjectServer, locks_garbage: bool) {
     for (number, version) in request(server, "GET", "?versions=")
         .split("<Version>")
@@ -45,7 +46,7 @@ fn delete_and_overwrite(server: &ObjectServer, locks_garbage: bool) {
             &format!("{path}?versionId={}", field("<VersionId>")),
         );
         request(server, ["PUT", "DELETE"][number % 2], &path);
-        // Locked too, and on MinIO older than the genuine one.
+        // The garbage version is locked too, and on MinIO appears older than the genuine one.
         let locked = [
             "content-md5: yOjfiVwsrhZrrQJ/3xUzWw==",
             "x-amz-object-lock-mode: COMPLIANCE",
@@ -71,7 +72,7 @@ fn a_protected_snapshot_outlives_deletion_and_overwriting() {
         server.location("prod"),
         server.credentials(server.port, ObjectServer::SECRET),
     );
-    // The next one relies on its packs.
+    // The next snapshot reuses this snapshot's packs.
     scenario.backup();
     scenario.change();
     let protected = scenario.backup();
@@ -133,23 +134,23 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
     cluster.apply(&format!("{document}lock_for: 30d\n"));
     let recorded = || row(cluster, "cloud")["locked_until"].as_str().map(str::to_owned);
     let pack = objects(&cluster.store_dir()).remove(0);
-    let at_service = || {
+    let lock_at_service = || {
         let answer = request(&server, "GET", &format!("/prod/{}?retention=", pack.display()));
         answer
             .split_once("<RetainUntilDate>")
             .map(|(_, date)| date[..19].to_owned())
     };
     let first = wait::until("the locks", recorded);
-    let first_at_service = at_service();
+    let first_lock_at_service = lock_at_service();
     assert!(!status(cluster).contains("offline copy"));
 
     set_clock(cluster, 16 * DAY);
     let renewed = wait::until("the renewal", || recorded().filter(|until| *until > first));
 
-    assert!(at_service() > first_at_service);
+    assert!(lock_at_service() > first_lock_at_service);
     assert!(
-        at_service().unwrap()[..10] < renewed[..10],
-        "locks go by the service's clock"
+        lock_at_service().unwrap()[..10] < renewed[..10],
+        "locks must use the service's clock"
     );
 
     scenario.change();
@@ -172,7 +173,7 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
 fn locks_that_stayed_behind_at_another_service_are_not_counted() {
     let (old, new, mut scenario) = (ObjectServer::s3(), ObjectServer::s3(), scenario("moved"));
     let location = old.location("prod");
-    let [credentials, next] =
+    let [credentials, new_credentials] =
         [&old, &new].map(|server| server.credentials(server.port, ObjectServer::SECRET));
     scenario
         .cluster
@@ -190,7 +191,7 @@ fn locks_that_stayed_behind_at_another_service_are_not_counted() {
     let names = objects(&cluster.store_dir());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let from = BucketStore::open(&location, &credentials).await.unwrap();
-        let to = BucketStore::open_or_create(&location, &next, from.id(), true)
+        let to = BucketStore::open_or_create(&location, &new_credentials, from.id(), true)
             .await
             .unwrap();
         for name in names.iter().map(|name| name.to_str().unwrap().parse().unwrap()) {
@@ -199,7 +200,7 @@ fn locks_that_stayed_behind_at_another_service_are_not_counted() {
                 .unwrap();
         }
     });
-    fs::copy(next, credentials).unwrap();
+    fs::copy(new_credentials, credentials).unwrap();
     cluster.start_controller(None);
     cluster.wait_ready();
     let lock = format!("/prod/{}?retention=", names[0].display());
@@ -209,5 +210,5 @@ fn locks_that_stayed_behind_at_another_service_are_not_counted() {
     let warns = || status(cluster).contains("is not locked until");
     wait::until("the warning", || warns().then_some(()));
     let _ = cluster.ctl(protect).ok();
-    wait::until("its end", || (!warns()).then_some(()));
+    wait::until("the warning to clear", || (!warns()).then_some(()));
 }

@@ -1,20 +1,20 @@
-//! Priorities decide the order in which vaults are copied.
+//! Tests that priorities decide the order in which vaults are replicated to a secondary store.
 
 use super::*;
 
 #[test]
 fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
     let (mut scenario, copy, _) = copied("priorities");
-    let (drawer, other) = (
+    let (offline_path, other) = (
         copy.with_file_name("drawer"),
         scenario.cluster.dir().join("other"),
     );
     let primary = scenario.cluster.store_dir();
-    // One turn of the urgent vault copies only a part of its packs.
+    // At this bandwidth, one turn of the urgent vault copies only some of its packs.
     let slow = store_document("copy", &copy) + "bandwidth: 64KiB/s\n";
     scenario.cluster.apply(&slow);
     wait_for(&scenario.cluster, "copy", "ok");
-    rename(&copy, &drawer);
+    rename(&copy, &offline_path);
     wait_for(&scenario.cluster, "copy", "away");
 
     let added_to = |known: &[PathBuf]| {
@@ -40,7 +40,7 @@ fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
     let _ = cluster.backup("web2/data").ok();
     let low = added_to(&known);
 
-    rename(&drawer, &copy);
+    rename(&offline_path, &copy);
     wait::until("the first copy of the low vault", || {
         low.iter().find(|name| copy.join(name).exists())
     });

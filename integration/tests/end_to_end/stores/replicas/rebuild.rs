@@ -1,4 +1,4 @@
-//! From one bucket and the kit to a controller that runs, and a database at a point in time.
+//! Tests rebuilding a controller from a secondary store and the recovery kit, and taking over an old cluster's stores.
 
 use super::{buckets::bucket_document, *};
 use holdfast_integration::harness::{
@@ -8,24 +8,24 @@ use holdfast_integration::harness::{
 
 #[test]
 fn a_bucket_and_the_kit_found_a_controller() {
-    let (bucket, mut world) = (ObjectServer::s3(), Archiving::start(""));
+    let (bucket, mut fixture) = (ObjectServer::s3(), Archiving::start(""));
     let (location, credentials) = (
         bucket.location("prod"),
         bucket.credentials(bucket.port, ObjectServer::SECRET),
     );
     let document = bucket_document(&location, &credentials);
-    world.cluster.apply(&format!(
+    fixture.cluster.apply(&format!(
         "{document}---\nkind: Policy\nname: p\nafter: [standby]\n---\nkind: Source\nname: db1/main\npolicy: p\npostgres: {{fast_checkpoint: true}}\n"
     ));
-    world.server.execute("CREATE TABLE t (n int)");
-    let _ = world.cluster.backup(archiving::SOURCE).ok();
-    wait_for(&world.cluster, "cloud", "ok");
-    world.server.execute("INSERT INTO t VALUES (1)");
-    let at = world.server.query("SELECT to_json(clock_timestamp()) #>> '{}'");
-    world.server.execute("INSERT INTO t VALUES (2)");
-    world.archive_all();
+    fixture.server.execute("CREATE TABLE t (n int)");
+    let _ = fixture.cluster.backup(archiving::SOURCE).ok();
+    wait_for(&fixture.cluster, "cloud", "ok");
+    fixture.server.execute("INSERT INTO t VALUES (1)");
+    let at = fixture.server.query("SELECT to_json(clock_timestamp()) #>> '{}'");
+    fixture.server.execute("INSERT INTO t VALUES (2)");
+    fixture.archive_all();
 
-    let cluster = &mut world.cluster;
+    let cluster = &mut fixture.cluster;
     cluster.kill_agent(archiving::AGENT);
     cluster.kill_controller();
     let (dir, primary) = (cluster.controller_dir(), cluster.store_dir());
@@ -54,14 +54,14 @@ fn a_bucket_and_the_kit_found_a_controller() {
             ],
         )
     };
-    // An attempt that fails late is taken up again.
+    // An attempt that fails late can be resumed.
     assert_ne!(rebuild("kit.txt/new.txt").code, 0);
     fs::write(primary.join(&objects(&primary)[0]), "cut").unwrap();
-    let told = rebuild("new.txt").ok().stderr;
+    let stderr = rebuild("new.txt").ok().stderr;
     assert_ne!(rebuild("newer.txt").code, 0);
     cluster.start_controller(None);
     cluster.wait_ready();
-    let next = told
+    let next = stderr
         .lines()
         .find_map(|line| line.strip_prefix("Then: holdfastctl "))
         .unwrap();
@@ -85,13 +85,13 @@ fn a_bucket_and_the_kit_found_a_controller() {
     cluster.rejoin_agent(
         archiving::AGENT,
         &cluster.dir().join("again.token"),
-        &[world.server.data()],
+        &[fixture.server.data()],
     );
     cluster.start_agent(archiving::AGENT, None);
     cluster.wait_connected(archiving::AGENT);
 
-    let to = world.path("restored");
-    let _ = world
+    let to = fixture.path("restored");
+    let _ = fixture
         .cluster
         .ctl([
             "restore",
@@ -102,21 +102,22 @@ fn a_bucket_and_the_kit_found_a_controller() {
             to.to_str().unwrap(),
         ])
         .ok();
-    let mut server = Server::at(&to, &world.path("restored.socket"));
+    let mut server = Server::at(&to, &fixture.path("restored.socket"));
     server.start();
-    wait::until("the target", || {
-        let is_over = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE true END";
-        (server.query(is_over) == "t").then_some(())
+    wait::until("the recovery target", || {
+        let reached_target =
+            "SELECT CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE true END";
+        (server.query(reached_target) == "t").then_some(())
     });
     assert_eq!(server.number("SELECT count(*) FROM t"), 1);
     server.stop();
-    let before = world.cluster.pack_bytes();
-    let _ = world.cluster.backup(archiving::SOURCE).ok();
+    let before = fixture.cluster.pack_bytes();
+    let _ = fixture.cluster.backup(archiving::SOURCE).ok();
     assert!(
-        world.cluster.pack_bytes() - before < before / 4,
+        fixture.cluster.pack_bytes() - before < before / 4,
         "the next backup is incremental"
     );
-    let _ = world.cluster.ctl(["verify", "--read-data"]).ok();
+    let _ = fixture.cluster.ctl(["verify", "--read-data"]).ok();
 }
 
 #[test]
@@ -167,9 +168,9 @@ fn a_rebuilt_controller_knows_of_corruption_in_its_origin() {
         "--from",
         primary.to_str().unwrap(),
     ];
-    let taken = cluster.ctl(takeover).ok();
-    assert!(taken.stderr.contains("1 corrupt pack"), "{taken:?}");
-    assert!(taken.text().contains("imported 1 snapshot "), "{taken:?}");
+    let output = cluster.ctl(takeover).ok();
+    assert!(output.stderr.contains("1 corrupt pack"), "{output:?}");
+    assert!(output.text().contains("imported 1 snapshot "), "{output:?}");
     let repeated = cluster.ctl(takeover).ok().text();
     assert!(
         repeated.contains("imported 0 snapshots") && repeated.contains("already in the catalog: 1 snapshot "),
@@ -182,12 +183,12 @@ fn a_rebuilt_controller_knows_of_corruption_in_its_origin() {
     assert!(!verified.text().contains("suspect-packs"), "{verified:?}");
 }
 
-/// A new cluster that has taken over a copy of the old one's primary store. The old cluster keeps running.
+/// Starts a new cluster that takes over a copy of the old cluster's primary store. The old cluster keeps running.
 fn successor(old: &mut Scenario) -> Cluster {
     let mut new = Cluster::init(Options::default());
     let mut cp = std::process::Command::new("cp");
     cp.arg("-aT").arg(old.cluster.store_dir()).arg(new.store_dir());
-    // `doctor` waits for the catalog copy, which lists the secondary store.
+    // `doctor` waits for the catalog backup, which lists the secondary store.
     let _ = old.cluster.ctl(["doctor"]);
     old.cluster.stop_controller();
     let _ = Output::of(cp).ok();
@@ -195,7 +196,7 @@ fn successor(old: &mut Scenario) -> Cluster {
     new.start_controller(None);
     new.wait_ready();
     let (from, kit) = (new.store_dir(), old.cluster.kit());
-    let taken = new
+    let output = new
         .ctl([
             "takeover",
             "--from",
@@ -204,7 +205,7 @@ fn successor(old: &mut Scenario) -> Cluster {
             kit.to_str().unwrap(),
         ])
         .ok();
-    assert!(taken.text().contains("store claim copy"), "{taken:?}");
+    assert!(output.text().contains("store claim copy"), "{output:?}");
     wait_for(&new, "copy", "foreign");
 
     old.cluster.wait_ready();
@@ -240,7 +241,7 @@ fn an_interrupted_import_is_finished_by_repeating_it() {
         kit.to_str().unwrap(),
     ];
 
-    // A directory in the place of a pack interrupts the copy, and a backup runs before the next attempt.
+    // A directory at a pack's path interrupts the import, and a backup runs before the next attempt.
     let obstacle = primary.join(&second_objects[0]);
     fs::create_dir_all(&obstacle).unwrap();
     let failed = new.ctl(import);
@@ -256,7 +257,7 @@ fn an_interrupted_import_is_finished_by_repeating_it() {
     let _ = new.backup(SOURCE).ok();
     let newest = new.snapshots(SOURCE).remove(0);
 
-    // A later interruption leaves roots, here one of an incomplete snapshot.
+    // Simulate an import that was interrupted later and left roots behind, here the root of an incomplete snapshot.
     fs::copy(copy.join(lost_root), primary.join(lost_root)).unwrap();
     let stopped = new.ctl(["gc"]);
     assert!(stopped.stderr.contains("repeat it to finish"), "{stopped:?}");
@@ -277,7 +278,7 @@ fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
     wait_for(&old.cluster, "copy", "ok");
     assert_ne!(new.ctl(["store", "prune", "copy", "--yes"]).code, 0);
 
-    wait::until("a moment at which the old controller has not locked it", || {
+    wait::until("the old controller to release its lock on the store", || {
         (new.ctl(["store", "claim", "copy"]).code == 0).then_some(())
     });
     assert_eq!(wait_for(&new, "copy", "ok")["deletions_waiting"], 1);
@@ -300,7 +301,7 @@ fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
     new.assert_restores(SOURCE, old.root(), old.expected(&second));
     assert_eq!(wait_for(&new, "copy", "ok")["deletions_waiting"], 0);
     let _ = new.ctl(["verify", "--read-data"]).ok();
-    // Every member has it, so that it survives a failover.
+    // Every member has the imported snapshot, so it survives a failover.
     for member in members.all.values() {
         assert_recovers(&old, &[member.store_dir.to_str().unwrap()], &second);
     }

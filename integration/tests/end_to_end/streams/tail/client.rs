@@ -31,7 +31,7 @@ use tonic::{Status, Streaming};
 
 pub(crate) const SOURCE: &str = "db1/main";
 pub(crate) const DOCUMENT: &str = "kind: Source\nname: db1/main\npostgres: {streaming: async}\n";
-/// Each frame holds its own number.
+/// The length of a record. Each frame has one record, which holds the frame's number.
 const RECORD_LEN: u64 = 8;
 
 pub(crate) struct Client {
@@ -50,7 +50,7 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Client {
-    /// Adds the streamed source. Its agent never runs.
+    /// Adds the streamed source and returns a client with its agent's identity. The agent itself never runs.
     pub fn with_source(cluster: &mut Cluster) -> Self {
         let client = Self::of_agent(cluster, "db1");
         cluster.apply(DOCUMENT);
@@ -67,12 +67,12 @@ impl Client {
         Self {
             runtime: Runtime::new().unwrap(),
             tls: ClientTls::new(&identity.unwrap(), &pem::certificates(&root).unwrap()[0]).unwrap(),
-            // The controller has no keys, so any will do.
+            // The controller cannot decrypt frames, so any keys work.
             keys: Arc::new(VaultKeys::generate(VaultId([1; 16])).unwrap()),
         }
     }
 
-    /// Opens a new session and the tail.
+    /// Opens a new session and starts an append call for the stream tail.
     pub fn open(&self, address: &str, is_synchronous: bool) -> Result<Writer<'_>, Status> {
         let connection = self.connect(address)?;
         let request = v1::OpenJournalRequest {
@@ -84,14 +84,14 @@ impl Client {
         self.open_tail(connection, opened.session, is_synchronous)
     }
 
-    /// Appends these frames, and repeats that after an error.
+    /// Appends the frames with these numbers, and retries after an error.
     pub fn append(&self, address: &str, numbers: Range<u64>) {
         retried("an acknowledgement", || {
             self.open(address, false)?.append(numbers.clone())
         });
     }
 
-    /// The numbers of the frames in the tail, and its problem.
+    /// Reads the stream tail. Returns the frame numbers and the reported problem, which is empty if there is none.
     pub fn try_read(
         &self,
         address: &str,
@@ -115,7 +115,7 @@ impl Client {
         Ok((numbers, problem))
     }
 
-    /// Requires exactly these frames, and no problem.
+    /// Asserts that the stream tail has exactly these frames and reports no problem.
     pub fn assert_has(&self, address: &str, numbers: Range<u64>) {
         let found = retried("a complete tail", || match self.try_read(address, None)? {
             (found, problem) if problem.is_empty() => Ok(found),
@@ -169,7 +169,7 @@ impl Client {
 }
 
 impl Writer<'_> {
-    /// Opens the tail again in the same session.
+    /// Opens a competing writer in the same session.
     pub fn rival(&self) -> Self {
         let opened = self
             .client
@@ -192,12 +192,12 @@ impl Writer<'_> {
             frames: vec![frame.into()],
             ..Default::default()
         };
-        // If the call has ended, its status says why.
+        // If the call has ended, the next response reports the reason.
         let _ = self.client.run(self.requests.send(request));
         self.sent += 1;
     }
 
-    /// How many frames of this call are durable.
+    /// Waits for the next acknowledgement, and returns the number of this call's frames that are durable.
     pub fn next_acknowledgement(&mut self) -> Result<u64, Status> {
         let response = self.client.run(self.responses.message())?;
         Ok(response
@@ -212,7 +212,7 @@ impl Writer<'_> {
     }
 }
 
-/// On a busy machine, an election can interrupt any call.
+/// Retries `attempt` until it succeeds. On a busy machine, an election can interrupt any call.
 pub(crate) fn retried<T>(what: &str, mut attempt: impl FnMut() -> Result<T, Status>) -> T {
     wait::until(what, || {
         attempt()
@@ -228,7 +228,7 @@ pub(crate) fn tail_files(store: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The numbers of the frames in a store's tails.
+/// The numbers of the frames in a store's tail files.
 pub(crate) fn stored(store: &Path) -> BTreeSet<u64> {
     let files = tail_files(store)
         .into_iter()

@@ -1,4 +1,4 @@
-//! An operator looks after a small fleet with a month of history.
+//! An operator monitors a small fleet with a month of history.
 
 use holdfast_integration::{
     harness::{Cluster, Options, browser::Browser, console::Console, http_mock, source_document},
@@ -138,9 +138,9 @@ struct Fleet<'a> {
 impl<'a> Fleet<'a> {
     fn start(cluster: &'a mut Cluster) -> Self {
         // A few minutes after the nightly run.
-        let ahead =
+        let clock_offset =
             (DAY + 2 * HOUR + 300 - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY;
-        cluster.set_clock_ahead(ahead);
+        cluster.set_clock_ahead(clock_offset);
         let standby = cluster.dir().join("standby");
         fs::create_dir(&standby).unwrap();
         let mut documents = format!(
@@ -171,7 +171,7 @@ impl<'a> Fleet<'a> {
         let mut fleet = Self {
             cluster,
             rng: Rng::new(1),
-            ahead,
+            ahead: clock_offset,
         };
         for source in SCHEDULED.into_iter().chain([MANUAL]) {
             fleet.add_file(source, "first", 1 << 20);
@@ -197,7 +197,8 @@ impl<'a> Fleet<'a> {
         self.cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows()
     }
 
-    /// One disk is missing for a night, and another for the last three.
+    /// Simulates one night's backups. One source's directory is missing for a single night, and another's for the last
+    /// three.
     fn pass_night(&mut self, night: u64) {
         self.add_file(
             "web1/uploads",
@@ -205,11 +206,11 @@ impl<'a> Fleet<'a> {
             (night as usize * 7 % 5 + 1) * 40_000,
         );
         let rename = |source: &str, is_back: bool| {
-            let (usual, away) = (
+            let (usual, moved) = (
                 root(self.cluster, source),
                 root(self.cluster, &format!("{source}.away")),
             );
-            let (from, to) = if is_back { (away, usual) } else { (usual, away) };
+            let (from, to) = if is_back { (moved, usual) } else { (usual, moved) };
             rustix::fs::rename(from, to).unwrap();
         };
         match night {
@@ -239,7 +240,7 @@ impl<'a> Fleet<'a> {
                 .ok();
         }
         self.pass(7 * HOUR);
-        wait::until("the copies", || {
+        wait::until("replication to the secondary store", || {
             let status = self.cluster.ctl(["status", "-o", "json"]).ok().json();
             (status["sources_by_state"]["protected"] == 4).then_some(())
         });

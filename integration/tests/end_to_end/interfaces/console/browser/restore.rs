@@ -1,4 +1,4 @@
-//! An operator gets data back: an older version of a file, a directory, and a database as it was at a chosen time.
+//! An operator restores an older version of a file, a directory, and a database as of a chosen time.
 
 use holdfast_integration::{
     harness::{Archiving, Cluster, Server, archiving::SOURCE, browser::Browser, console::Console},
@@ -6,7 +6,7 @@ use holdfast_integration::{
 };
 use std::fs;
 
-/// Found by the search. Its name would be markup if it were not escaped.
+/// The file that the search finds. Its name would be markup if it were not escaped.
 const REPORT: &str = "budget <draft> 2026.csv";
 
 #[test]
@@ -74,8 +74,9 @@ fn restore_files(cluster: &mut Cluster, browser: &Browser) {
             .ok()?
             .flatten()
             .map(|entry| entry.path());
-        let content =
-            fs::read_to_string(files.find(|path| path.extension().is_some_and(|ending| ending == "csv"))?);
+        let content = fs::read_to_string(
+            files.find(|path| path.extension().is_some_and(|extension| extension == "csv"))?,
+        );
         content.ok().filter(|content| !content.is_empty())
     });
     assert_eq!(downloaded, "first version\n");
@@ -100,7 +101,7 @@ fn recover_database(database: &Archiving, browser: &Browser) {
     database.archive_all();
     let _ = database.cluster.backup(SOURCE).ok();
     server.execute("INSERT INTO orders SELECT generate_series(1, 100)");
-    // The time lies after this commit and after the end of the backup, and before the deletion.
+    // The target time is after this commit and the end of the backup, and before the deletion.
     database.archive_all();
     let time = server
         .query("SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') || ' UTC'");

@@ -1,4 +1,5 @@
-//! Synchronous commits resume after every interruption, although the application occupies all ordinary connections.
+//! Tests that synchronous commits resume after every kind of interruption, even though the application occupies all
+//! ordinary connections.
 
 use super::{NAMES, TABLE, wait_for};
 use holdfast_integration::{
@@ -19,7 +20,7 @@ const SETTINGS: &str = "max_connections = 10\nautovacuum = off\nwal_keep_size = 
 const ORDINARY_CONNECTIONS: usize = 7;
 const CLIENTS: usize = 12;
 const COUNT: &str = "SELECT count(*) FROM t";
-/// The WAL fills a segment every few seconds, so that some interruptions hit an upload.
+/// The workload fills a WAL segment every few seconds, so that some interruptions hit an upload.
 const SCRIPT: &str = "INSERT INTO t SELECT repeat('-', 1900);";
 
 #[derive(Debug, Clone, Copy)]
@@ -33,19 +34,19 @@ enum Interruption {
 
 #[test]
 fn commits_resume_without_a_free_connection() {
-    let mut world = Archiving::start_streaming(Cluster::start(), "sync", SETTINGS);
-    world.server.execute(&format!(
+    let mut fixture = Archiving::start_streaming(Cluster::start(), "sync", SETTINGS);
+    fixture.server.execute(&format!(
         "{TABLE}; CREATE ROLE app LOGIN; GRANT INSERT ON t TO app; \
          CREATE ROLE holdfast LOGIN REPLICATION IN ROLE pg_read_all_settings"
     ));
-    let _ = world.cluster.backup(SOURCE).ok();
-    world.server.set(NAMES, SLOT);
-    world.cluster.kill_agent(AGENT);
-    let config = &world.cluster.agent(AGENT).config;
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    fixture.server.set(NAMES, SLOT);
+    fixture.cluster.kill_agent(AGENT);
+    let config = &fixture.cluster.agent(AGENT).config;
     let text = fs::read_to_string(config).unwrap();
     fs::write(config, text.replace("user=postgres", "user=holdfast")).unwrap();
-    fs::write(world.path("insert.sql"), SCRIPT).unwrap();
-    let mut agent = start_agent(&world);
+    fs::write(fixture.path("insert.sql"), SCRIPT).unwrap();
+    let mut agent = start_agent(&fixture);
     let mut clients = Vec::new();
 
     let rounds = seed::count(1, 10);
@@ -57,21 +58,21 @@ fn commits_resume_without_a_free_connection() {
     ] {
         let mut pauses = Vec::new();
         for _ in 0..rounds {
-            fill_connections(&world, &mut clients);
-            wait_for_commits(&world.server, world.server.number(COUNT));
-            interrupt(&mut world, &agent, interruption);
+            fill_connections(&fixture, &mut clients);
+            wait_for_commits(&fixture.server, fixture.server.number(COUNT));
+            interrupt(&mut fixture, &agent, interruption);
             let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
             wait_for(
-                &world.server,
+                &fixture.server,
                 &format!("count(*) = {ORDINARY_CONNECTIONS} {waiting}"),
             );
-            let (before, back) = (world.server.number(COUNT), Instant::now());
+            let (before, restarted_at) = (fixture.server.number(COUNT), Instant::now());
             match interruption {
-                Interruption::ControllerOutage => world.cluster.start_controller(None),
-                _ => agent = start_agent(&world),
+                Interruption::ControllerOutage => fixture.cluster.start_controller(None),
+                _ => agent = start_agent(&fixture),
             }
-            wait_for_commits(&world.server, before);
-            pauses.push(back.elapsed());
+            wait_for_commits(&fixture.server, before);
+            pauses.push(restarted_at.elapsed());
         }
         let longest = pauses.iter().max().unwrap();
         println!(
@@ -81,28 +82,29 @@ fn commits_resume_without_a_free_connection() {
 
     clients.iter().for_each(Process::kill);
     wait_for(
-        &world.server,
+        &fixture.server,
         "count(*) = 0 FROM pg_stat_activity WHERE usename = 'app'",
     );
-    let (copy, _) = world.started_copy("copy", &["restore", SOURCE]);
-    assert_eq!(copy.number(COUNT), world.server.number(COUNT));
+    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE]);
+    assert_eq!(copy.number(COUNT), fixture.server.number(COUNT));
 }
 
 /// Runs the installed copy of the program, which an upgrade replaces.
-fn start_agent(world: &Archiving) -> Process {
-    let mut command = world.cluster.command(&world.path("holdfast-agent"));
+fn start_agent(fixture: &Archiving) -> Process {
+    let mut command = fixture.cluster.command(&fixture.path("holdfast-agent"));
     command
         .args(["run", "--config"])
-        .arg(&world.cluster.agent(AGENT).config);
+        .arg(&fixture.cluster.agent(AGENT).config);
     Process::start(AGENT, command, None)
 }
 
-/// pgbench exits if the server refuses a connection, so each client is a process that is started again.
-fn fill_connections(world: &Archiving, clients: &mut Vec<Process>) {
+/// Starts clients until they occupy all ordinary connections. pgbench exits if the server refuses a connection, so each
+/// client is a separate process that is restarted.
+fn fill_connections(fixture: &Archiving, clients: &mut Vec<Process>) {
     wait::until("the application to occupy all connections", || {
         clients.retain(|client| client.exited().is_none());
         clients.resize_with(CLIENTS, || {
-            let mut pgbench = world.server.client("pgbench");
+            let mut pgbench = fixture.server.client("pgbench");
             pgbench.args([
                 "--no-vacuum",
                 "--username=app",
@@ -110,7 +112,7 @@ fn fill_connections(world: &Archiving, clients: &mut Vec<Process>) {
                 "--time=3600",
                 "--file",
             ]);
-            pgbench.arg(world.path("insert.sql"));
+            pgbench.arg(fixture.path("insert.sql"));
             Process::start("pgbench", pgbench, None)
         });
         // Until it is refused, a client can also hold one of the reserved connections, which the query needs.
@@ -119,11 +121,11 @@ fn fill_connections(world: &Archiving, clients: &mut Vec<Process>) {
             (running.count() <= ORDINARY_CONNECTIONS).then_some(())
         });
         let busy = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app' AND query LIKE 'INSERT%'";
-        (world.server.query(busy) == ORDINARY_CONNECTIONS.to_string()).then_some(())
+        (fixture.server.query(busy) == ORDINARY_CONNECTIONS.to_string()).then_some(())
     });
 }
 
-/// A commit that waits for the agent is not visible yet.
+/// Waits until new commits complete. A commit that is waiting for the agent is not yet visible.
 fn wait_for_commits(server: &Server, before: i64) {
     wait_for(
         server,
@@ -131,27 +133,27 @@ fn wait_for_commits(server: &Server, before: i64) {
     );
 }
 
-fn interrupt(world: &mut Archiving, agent: &Process, interruption: Interruption) {
+fn interrupt(fixture: &mut Archiving, agent: &Process, interruption: Interruption) {
     match interruption {
         Interruption::Restart => assert!(agent.terminate().success()),
         Interruption::Upgrade => {
-            // As a package does: the new file replaces that of the running program, and the service is then restarted.
-            fs::copy(world.cluster.binaries().agent(), world.path("new")).unwrap();
-            rustix::fs::rename(world.path("new"), world.path("holdfast-agent")).unwrap();
+            // Upgrade as a package does: replace the running program's file, then restart the service.
+            fs::copy(fixture.cluster.binaries().agent(), fixture.path("new")).unwrap();
+            rustix::fs::rename(fixture.path("new"), fixture.path("holdfast-agent")).unwrap();
             assert!(agent.terminate().success());
         }
         Interruption::ControllerOutage => {
-            world.cluster.stop_controller();
+            fixture.cluster.stop_controller();
             if seed::long() {
                 wait::pause_for(Duration::from_secs(30));
             }
-            // The agent has given up its connection, and needs a new one.
-            wait_for(&world.server, "NOT active FROM pg_replication_slots");
+            // Wait until the agent has dropped its replication connection, so that it needs a new one.
+            wait_for(&fixture.server, "NOT active FROM pg_replication_slots");
         }
         Interruption::LostSlot => {
             agent.kill();
-            wait_for(&world.server, "NOT active FROM pg_replication_slots");
-            world
+            wait_for(&fixture.server, "NOT active FROM pg_replication_slots");
+            fixture
                 .server
                 .execute(&format!("SELECT pg_drop_replication_slot('{SLOT}')"));
         }

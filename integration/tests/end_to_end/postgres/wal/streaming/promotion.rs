@@ -1,4 +1,5 @@
-//! A standby that inherits `synchronous_standby_names` is promoted without force if its agent will confirm the commits.
+//! Tests that a standby that inherits `synchronous_standby_names` is promoted without force if its agent will confirm
+//! the commits.
 
 use super::{NAMES, TABLE, add_member, wait_for, write};
 use crate::postgres::wal::reload::reload;
@@ -13,48 +14,48 @@ use holdfast_integration::{
 
 #[test]
 fn the_standby_of_a_synchronous_source_is_promoted_without_force() {
-    let mut world = Archiving::start_streaming(Cluster::start(), "async", "wal_keep_size = '64MB'");
-    world.server.execute(TABLE);
-    let mut standby = world.server.standby(world.base.path(), "standby");
+    let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "wal_keep_size = '64MB'");
+    fixture.server.execute(TABLE);
+    let mut standby = fixture.server.standby(fixture.base.path(), "standby");
     standby.start();
-    add_member(&mut world, &standby);
+    add_member(&mut fixture, &standby);
     let section = format!(
         "[standby.sb]\nsource = {SOURCE:?}\ndata_dir = {:?}\nprimary = {:?}\nconnection = {:?}\n",
         standby.data(),
-        world.server.connection(),
+        fixture.server.connection(),
         standby.connection()
     );
-    reload(&world.cluster, "db2", |text| text + &section);
+    reload(&fixture.cluster, "db2", |text| text + &section);
     let plan = "kind: RecoveryPlan\nname: over\nsteps: [{name: p, promote: {agent: db2, name: sb}}]\n";
-    world.cluster.apply(plan);
-    let is_obstacle = |world: &Archiving| {
-        let checked = world.cluster.ctl(["plan", "check", "over", "-o", "json"]);
+    fixture.cluster.apply(plan);
+    let is_obstacle = |fixture: &Archiving| {
+        let checked = fixture.cluster.ctl(["plan", "check", "over", "-o", "json"]);
         checked.text().contains("synchronous_standby_names is set")
     };
     standby.set(NAMES, SLOT);
-    wait::until("the obstacle", || is_obstacle(&world).then_some(()));
-    world.set_streaming("sync", "db2");
+    wait::until("the obstacle", || is_obstacle(&fixture).then_some(()));
+    fixture.set_streaming("sync", "db2");
     wait::until("the synchronous follower", || {
-        (!is_obstacle(&world)).then_some(())
+        (!is_obstacle(&fixture)).then_some(())
     });
     standby.set(NAMES, &format!("FIRST 2 ({SLOT}, other)"));
-    assert!(is_obstacle(&world));
+    assert!(is_obstacle(&fixture));
     standby.set(NAMES, &format!("FIRST 1 ({SLOT}, other)"));
 
-    world.server.stop();
+    fixture.server.stop();
     wait_for(&standby, "NOT EXISTS (SELECT FROM pg_stat_wal_receiver)");
     let stale = "receives no WAL from a primary";
-    let (primary, copy) = (world.server.connection(), standby.connection());
-    reload(&world.cluster, AGENT, |text| text.replace(&primary, &copy));
-    let checked = world.cluster.ctl(["check", SOURCE, "-o", "json"]).text();
+    let (primary, copy) = (fixture.server.connection(), standby.connection());
+    reload(&fixture.cluster, AGENT, |text| text.replace(&primary, &copy));
+    let checked = fixture.cluster.ctl(["check", SOURCE, "-o", "json"]).text();
     assert!(checked.contains(stale), "{checked}");
-    reload(&world.cluster, AGENT, |text| text.replace(&copy, &primary));
-    let backup = world
+    reload(&fixture.cluster, AGENT, |text| text.replace(&copy, &primary));
+    let backup = fixture
         .cluster
         .ctl(["backup", "run", SOURCE, "--agent", "db2", "--wait"])
         .ok();
     assert!((backup.text() + &backup.stderr).contains(stale));
 
-    let _ = world.cluster.ctl(["plan", "run", "over"]).ok();
+    let _ = fixture.cluster.ctl(["plan", "run", "over"]).ok();
     write(&standby, "a");
 }

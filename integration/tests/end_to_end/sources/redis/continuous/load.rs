@@ -1,4 +1,4 @@
-//! A client that numbers its writes and records when it sent them.
+//! A Redis load generator that numbers its writes and records when it sent them.
 
 use holdfast_integration::{harness::redis::Client, wait};
 use std::{
@@ -12,7 +12,7 @@ use std::{
 
 /// The database that receives the writes.
 const DATABASE: u32 = 3;
-/// The agent knows the controller's clock only up to the delay of a message.
+/// The agent's estimate of the controller's clock can be off by the delay of one message.
 const CLOCK_ERROR_MS: u64 = 250;
 
 pub(super) fn now() -> u64 {
@@ -24,7 +24,7 @@ pub(super) fn now() -> u64 {
 pub(super) struct Record(Vec<(u64, u64)>);
 
 impl Record {
-    /// Checks that a server has exactly the first writes: all up to `complete_until`, and none after `target`.
+    /// Asserts that the server has a prefix of the writes: all up to `complete_until`, and none after `target`.
     pub fn assert_matches(&self, server: &Client, complete_until: u64, target: u64) {
         let found = writes(server);
         let before = |time: u64| {
@@ -46,7 +46,7 @@ impl Record {
     }
 }
 
-/// The number of writes on a server. They must be consecutive, and each must be a whole transaction.
+/// The number of writes on a server. Asserts that they are consecutive and that each transaction is complete.
 pub(super) fn writes(server: &Client) -> usize {
     let list: Vec<usize> = server.query(&format!("SELECT {DATABASE}; LRANGE list 0 -1"));
     let counter: Option<usize> = server.query(&format!("SELECT {DATABASE}; GET counter"));
@@ -63,7 +63,8 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Continues after the server's last write. Writes that a failover has discarded are removed from the record.
+    /// Starts writing, continuing after the server's last write. Writes that a failover has discarded are removed from
+    /// `record`.
     pub fn start(server: &Client, mut record: Record) -> Self {
         record.0.truncate(writes(server));
         let (mut connection, stop) = (server.connect(), Arc::new(AtomicBool::new(false)));

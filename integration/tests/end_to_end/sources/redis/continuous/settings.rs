@@ -1,4 +1,5 @@
-//! Sources whose settings differ from the defaults: modules, databases and the ping period.
+//! Tests continuous Redis sources with non-default server settings: modules, the number of databases and the ping
+//! period.
 
 use super::{
     BACKLOG, certain, dry_run, follow, new_dir, now, replica_of, restore, time, wait_status, wait_stored,
@@ -67,7 +68,7 @@ fn a_first_write_to_a_high_database_is_restored_and_offered_by_the_console() {
     let server = Server::start(&cluster.dir().join("redis"), &options);
     follow(&mut cluster, &server);
     wait_stored(&cluster);
-    // The agent has no link yet, so this write arrives late.
+    // The agent has no replication link yet, so it receives this write late.
     server.run("SELECT 20; SET key value");
     let target = now();
     server.run("SELECT 20; MOVE key 25");
